@@ -15,7 +15,7 @@
 #include "base/options.hpp"
 #include "tools/command_line.hpp"
 #include "tools/launch.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 #include "train/trained_model.hpp"
 
 namespace tutti::tools {

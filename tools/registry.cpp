@@ -7,14 +7,15 @@
 #include <fstream>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <string>
 #include <thread>
 
 #include "base/clock.hpp"
 #include "base/error.hpp"
 #include "base/file.hpp"
-#include "base/host.hpp"
 #include "base/spelling.hpp"
+#include "checkpoints/rescue.hpp"
 #include "registry/registry.hpp"
 #include "registry/server.hpp"
 #include "tools/command_line.hpp"
@@ -105,20 +106,20 @@ int run_registry(const RegistryArguments& options) {
   AuditLog audit(options.output + "/audit.jsonl");
   registry::Registry registry(
       options.merge, [&](const std::string& line) { audit.line(line); }, unix_time, std::exchange(state, {}));
-  const auto save = [&](const std::string& target) {
+  const auto save = [&] {
     const State now = registry.state();
-    if (now.contains("parameters")) now.save(target);
+    if (now.contains("parameters")) now.save(path);
   };
-  serve(registry, options, audit, stop, [&] { save(path); });
+  serve(registry, options, audit, stop, save);
   try {
-    save(path);
+    save();
   } catch (const SystemError& problem) {
     // The process ends now, and the model would be lost.
-    const std::string other =
-        std::filesystem::temp_directory_path() / fmt::format("registry-{}.tutti", base::process_id());
-    save(other);
+    const std::optional<std::string> other =
+        checkpoints::rescue_elsewhere("registry.tutti", registry.state());
+    if (!other) throw;
     base::fail<SystemError>("{}; the model was saved as '{}' instead: move it, then continue with --resume",
-                            problem.what(), other);
+                            problem.what(), *other);
   }
   audit.check();
   return 0;

@@ -48,7 +48,7 @@ PARTS = {
     "networks": "long partitions, 512 ranks, faulty links, traces and predictions on hosts (root)",
     "vm": "NFS, and verbs on software RoCE, in QEMU (setup --vm; with AVX-512, the preset ci)",
     "arm": "a build for aarch64, under QEMU in jobs with x86 ranks (root, setup --arm-qemu)",
-    "kills": "200 ranks killed at random, and 200 kills while a C trainer saves (root)",
+    "kills": "200 ranks killed at random, 200 kills while a C trainer saves, and 400 requeued runs (root)",
     "launchers": "restarts by torchrun and run-mpi",
     "clusters": "scaling runs on clusters with planted faults (root)",
     "slurm": "job scripts under a real Slurm (root, setup --slurm)",

@@ -1,6 +1,9 @@
 # Helpers of the Python tests in this folder.
 add_library(inject_fault MODULE inject_fault.cpp)
 target_link_libraries(inject_fault PRIVATE tutti_warnings ${CMAKE_DL_LIBS})
+add_executable(checkpoint_loop checkpoint_loop.cpp)
+target_link_libraries(checkpoint_loop PRIVATE tutti tutti_warnings)
+target_compile_options(checkpoint_loop PRIVATE ${TUTTI_TEST_OPTIONS})
 
 if(TUTTI_MPI_FLAVOUR)
   tutti_mpi_test_program(mpi_selftest SOURCES mpi_selftest.cpp LAYERS session)

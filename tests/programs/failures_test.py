@@ -152,9 +152,18 @@ def test_any_rank_can_supply_the_state_of_all_ranks(private, options):
     assert hash_in(log) == undisturbed(3, *options)
 
 
+def test_a_host_that_has_seen_another_rank_save_after_a_failure_does_not_begin_again(private, tmp_path):
+    fail(private, [0])
+    log = attempt([private[2], tmp_path / "new"], command(), status=2)
+    assert f"is that of step {saved_step(private[1] / 'run')} on the node" in log
+
+
 def test_a_new_host_does_not_bring_in_an_older_run_of_the_same_name(private):
     attempt([private[2]], command("--seed", 7))
     attempt(private[:2], command("--steps", 5))
+    log = attempt([private[0], private[2]], command(), status=2)
+    assert "two different runs" in log and f"step {STEPS} on this node" in log
+    (private[2] / "run").rename(private[2] / "older")
     log = attempt([private[0], private[2]], command())
     assert first_steps(log) == [5] and "--seed 7" not in log
 
@@ -207,8 +216,8 @@ def test_a_damaged_checkpoint_is_skipped_but_never_a_reason_to_begin_again(share
 def test_a_lock_that_is_never_released_outlasts_a_lease_and_a_copy_of_the_folder_continues(tutti):
     lease_seconds = 90
     tutti("train --steps 5 --output-dir run", ranks=2)
-    with open("run/metrics.jsonl") as metrics:
-        fcntl.flock(metrics, fcntl.LOCK_EX)
+    with open("run/.lock") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
         begin = time.monotonic()
         output = tutti(
             "train --steps 9 --resume run --output-dir run",

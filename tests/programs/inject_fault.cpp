@@ -3,6 +3,7 @@
 //     INJECT_FAULT="store fsync 3 5"  the third fsync() on a file of the store fails with errno 5
 //     INJECT_FAULT="store fsync 3 0"  the process gets SIGKILL instead
 //     INJECT_FAULT="store fsync 3 -1" the process gets SIGSTOP instead
+//     INJECT_FAULT="store fsync 3 5 on" the third one and all later ones fail, as on a full disk
 //     INJECT_FAULT=trace              each call prints "call: store fsync" to stderr
 //
 // A call is of one of four kinds: `store` (the folder run/members, or a connection to the port
@@ -42,6 +43,7 @@ struct Fault {
   std::string call;
   int number = 0;  ///< from 1
   int error = 0;
+  std::string lasts;
   int etcd_port = 0;
 };
 
@@ -50,7 +52,8 @@ const Fault& fault() {
   static const Fault* const parsed = [] {
     auto* const result = new Fault;
     if (const char* const text = std::getenv("INJECT_FAULT")) result->text = text;
-    std::istringstream(result->text) >> result->kind >> result->call >> result->number >> result->error;
+    std::istringstream(result->text) >> result->kind >> result->call >> result->number >> result->error >>
+        result->lasts;
     if (const char* const text = std::getenv("INJECT_ETCD_PORT")) result->etcd_port = std::atoi(text);
     return result;
   }();
@@ -67,7 +70,9 @@ bool fails(Kind kind, std::string_view call) {
   if (kind.empty()) return false;
   if (fault().kind == "trace")
     print(std::string("call: ").append(kind).append(" ").append(call).append("\n"));
-  if (kind != fault().kind || call != fault().call || ++count != fault().number) return false;
+  if (kind != fault().kind || call != fault().call) return false;
+  const int number = ++count;
+  if (fault().lasts == "on" ? number < fault().number : number != fault().number) return false;
   print("injected in " + std::to_string(getpid()) + ": " + fault().text + "\n");
   if (fault().error == 0) kill(getpid(), SIGKILL);
   if (fault().error < 0) kill(getpid(), SIGSTOP);

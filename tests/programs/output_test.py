@@ -2,16 +2,19 @@
 killed ranks."""
 
 import contextlib
+import errno
 import os
+import random
 import re
 import shlex
 import shutil
 import signal
+import stat
 import subprocess
 from pathlib import Path
 
 import pytest
-from jobs import ranks_in, read_checkpoint
+from jobs import ranks_in, read_checkpoint, read_numbers
 from programs import TUTTI, Background, assert_line, mpirun, run
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
@@ -117,6 +120,42 @@ def test_the_good_model_survives_a_divergence():
     assert_line(r"^test RMSE *0\.[0-3]", train("--resume", "price", "--lr", 0.0001, "--epochs", 60))
 
 
+def separate_classes(dice):
+    """A model classifies these so well that its test loss is nearly zero."""
+    return [[*(dice.gauss(4 * (row % 3 == column), 1) for column in range(3)), row % 3] for row in range(150)]
+
+
+def noise(dice):
+    """A linear model fits half of these rows, and predicts the others far worse than their mean does."""
+    return [[dice.gauss(0, 1) for _ in range(21)] for _ in range(42)]
+
+
+@pytest.mark.parametrize(
+    "table, options",
+    [
+        (separate_classes, "--model 64,64"),
+        (
+            noise,
+            "--model none --loss squared --test-fraction 0.5 --lr 0.3 --lr-schedule constant --weight-decay 0",
+        ),
+    ],
+)
+def test_a_model_that_has_learned_has_not_diverged_although_its_test_loss_has_grown_tenfold(table, options):
+    rows = table(random.Random(17))
+    Path("table.csv").write_text("\n".join(",".join(str(round(cell, 2)) for cell in row) for row in rows))
+    steps = 1000 if table is noise else 100
+    for seed in range(1, 13):
+        train(
+            *f"--data table.csv {options} --steps {steps} --seed {seed} --split-seed {seed}".split(),
+            *f"--checkpoint-interval {steps // 10} --eval-interval 0 --output-dir run --overwrite".split(),
+        )
+        assert step("run") == steps and not Path("run/checkpoint-diverged.tutti").exists()
+        losses = read_numbers("run/checkpoint.tutti")
+        if losses["test_loss"] > 10 * losses["best_test_loss"]:
+            return
+    pytest.fail("no seed shows the case")
+
+
 def test_the_advised_command_is_quoted():
     train("--steps", 5, "--output-dir", "my run")
     advice = re.search(
@@ -169,3 +208,31 @@ def test_a_full_disk(disk, folder):
     [rescued] = Path().glob("tutti-rescued-*")
     assert step(rescued) == 3000
     train("--resume", rescued, "--steps", 3001, "--output-dir", "saved")
+
+
+def test_a_full_disk_costs_no_kept_checkpoint_and_the_rescued_model_is_private():
+    full_after_a_while = {
+        "LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"),
+        "INJECT_FAULT": f"checkpoint fsync 9 {errno.ENOSPC} on",
+    }
+    options = "--steps 100 --checkpoint-interval 10 --keep 10 --output-dir run".split()
+    run(*TRAIN, *options, env=full_after_a_while, status=FAILED)
+    kept = {read_checkpoint(path)[0] for path in Path("run").glob("*.tutti")}
+    assert len(kept) >= 3 and kept == set(range(10, step("run") + 1, 10))
+    [rescued] = Path().glob("tutti-rescued-*/checkpoint.tutti")
+    assert read_checkpoint(rescued)[0] == 100
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (rescued.parent, rescued)] == [0o700, 0o600]
+
+
+@pytest.mark.parametrize("mode", [[], ["--elastic"]], ids=["fixed", "elastic"])
+def test_the_work_of_a_checkpoint_does_not_grow_with_the_number_of_kept_ones(mode):
+    def calls(checkpoints):
+        traces = {
+            "LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"),
+            "INJECT_FAULT": "trace",
+        }
+        shutil.rmtree("run", ignore_errors=True)
+        options = f"--model 4 --steps {checkpoints} --checkpoint-interval 1 --keep 9999 --output-dir run"
+        return run(*TRAIN, *options.split(), *mode, env=traces).count("call: checkpoint")
+
+    assert calls(100) < 11 * calls(10)

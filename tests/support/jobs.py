@@ -81,12 +81,23 @@ def first_steps(log):
     ]
 
 
-def read_checkpoint(path):
-    """Returns the step of a checkpoint, and whether it is partial."""
+def read_numbers(path):
+    """Returns the single numbers of a checkpoint, by name."""
+    formats = {"U64": "<Q", "F64": "<d"}
     with open(path, "rb") as file:
         header = json.loads(file.read(struct.unpack("<Q", file.read(8))[0]))
-        file.seek(header["step"]["data_offsets"][0], os.SEEK_CUR)
-        return struct.unpack("<Q", file.read(8))[0], "partial" in header
+        start, numbers = file.tell(), {}
+        for name, entry in header.items():
+            if name != "__metadata__" and entry["shape"] == [] and entry["dtype"] in formats:
+                file.seek(start + entry["data_offsets"][0])
+                [numbers[name]] = struct.unpack(formats[entry["dtype"]], file.read(8))
+        return numbers
+
+
+def read_checkpoint(path):
+    """Returns the step of a checkpoint, and whether it is partial."""
+    numbers = read_numbers(path)
+    return numbers["step"], "partial" in numbers
 
 
 def saved_step(folder):

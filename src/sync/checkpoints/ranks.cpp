@@ -6,9 +6,7 @@
 #include <array>
 #include <variant>
 
-#include "base/host.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
-#include "collectives/communicator/common_errors.hpp"
 
 namespace tutti::checkpoints {
 
@@ -89,41 +87,6 @@ State receive_state(Communicator& world, const State& found, Rank source) {
     if (rank == world.rank()) own = std::move(state);
   }
   return own;
-}
-
-Rank search_on_all_ranks(Communicator& world, const std::string& run, const CheckpointCheck& check,
-                         CheckpointSearch& result) {
-  const auto own = [&] {
-    return result.found ? std::optional(position_of(result.found->checkpoint)) : std::nullopt;
-  };
-  const auto newest_of_all = [&] {
-    // Lexicographic max of the positions, with an allreduce for each field. Run number -1 means no
-    // checkpoint.
-    std::int64_t run_number = own() ? static_cast<std::int64_t>(own()->run_number) : -1;
-    world.allreduce(run_number, Op::max, {.name = "newest run"});
-    std::uint64_t step = own() && std::cmp_equal(own()->run_number, run_number) ? own()->step : 0;
-    world.allreduce(step, Op::max, {.name = "newest step"});
-    CheckpointPosition newest{static_cast<std::uint64_t>(run_number), step};
-    newest.is_final = collectives::on_any_rank(world, own() > newest);
-    return run_number < 0 ? std::nullopt : std::optional(newest);
-  };
-  collectives::agreed(world, [&] {
-    if (world.rank() == 0) result = search(run, check);
-  });
-  const auto of_rank_0 = newest_of_all();
-  collectives::agreed(world, [&] {
-    if (world.rank() != 0) result = search(run, check, of_rank_0);
-  });
-  result.damage = first_nonempty_string(world, result.damage);
-  const auto newest = newest_of_all();
-  return collectives::lowest_rank_with(world, newest && own() == newest);
-}
-
-std::string first_nonempty_string(Communicator& world, const std::string& text) {
-  const Rank first = collectives::lowest_rank_with(world, !text.empty());
-  if (first == world.size()) return "";
-  return collectives::broadcast_string(
-      world, first == 0 ? text : fmt::format("rank {} ({}): {}", first, base::host_name(), text), first);
 }
 
 }  // namespace tutti::checkpoints

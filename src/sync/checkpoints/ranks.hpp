@@ -6,7 +6,6 @@
 #include <vector>
 
 #include "base/state.hpp"
-#include "checkpoints/directory.hpp"
 #include "tutti/communicator.hpp"
 
 /// How the ranks of a job write one checkpoint and read it again. Nodes need not share a directory, since
@@ -50,16 +49,5 @@ class RankStates {
 /// Returns the entries that this rank owns in a checkpoint, which only rank `source` needs to have.
 /// Collective.
 State receive_state(Communicator& world, const State& found, Rank source = 0);
-
-/// Rank 0 reads its newest checkpoint, and the other ranks then look only for a newer one. So with a shared
-/// directory, only rank 0 reads a whole file. Returns the lowest rank that has found the newest checkpoint,
-/// or the number of ranks if there is no checkpoint. On all ranks, `result.damage` becomes the message of the
-/// lowest rank that has found a damaged file. Collective.
-Rank search_on_all_ranks(Communicator& world, const std::string& run, const CheckpointCheck& check,
-                         CheckpointSearch& result);
-
-/// Returns the non-empty string of the lowest rank that has one. Unless that is rank 0, the string is
-/// prefixed with the rank and its node. Collective.
-std::string first_nonempty_string(Communicator& world, const std::string& text);
 
 }  // namespace tutti::checkpoints

@@ -15,6 +15,7 @@
 #include "membership/stores.hpp"
 #include "session/world.hpp"
 #include "train/agreement.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 #include "train/conflicts.hpp"
 #include "train/training_loop.hpp"
 

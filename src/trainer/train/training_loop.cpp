@@ -7,9 +7,10 @@
 #include <vector>
 
 #include "base/wait.hpp"
+#include "checkpoints/lock.hpp"
 #include "membership/member.hpp"
 #include "synchronizer/saved_state.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 
 namespace tutti::train {
 
@@ -64,7 +65,7 @@ Summary TrainingLoop::finish() {
 void TrainingLoop::write_checkpoint(bool last) {
   if (setup_.takes_part_in_tests()) return checkpoints_.write(*stepper_, metrics_, step_, last);
   if (last) return secure_final_model();
-  if (is_locked(setup_.options().output_dir, true)) return;
+  if (checkpoints::is_locked(setup_.options().output_dir, true)) return;
   test_and_save_alone();
   timer_->restart(step_);
 }
@@ -73,7 +74,7 @@ void TrainingLoop::write_checkpoint(bool last) {
 /// compare with. After a signal, there may be no time for it.
 void TrainingLoop::test_and_save_alone() {
   const auto& has_signal = setup_.environment().stop_requested;
-  if (!has_signal || !has_signal()) setup_.output().note_test_loss(metrics_.test(*stepper_).loss);
+  if (!has_signal || !has_signal()) setup_.output().note_test(metrics_.quality(*stepper_));
   save_alone();
 }
 
@@ -97,7 +98,7 @@ void TrainingLoop::secure_final_model() {
   const auto save = [&] {
     if (!is_saved()) test_and_save_alone();
   };
-  wait_until([&] { return !is_locked(folder, true); });
+  wait_until([&] { return !checkpoints::is_locked(folder, true); });
   // Of the members that share a folder, one writes at a time, unless that one hangs too.
   if (!wait_until([&] { return try_with_final_model_lock(folder, save); })) save();
   if (!is_saved())

@@ -121,7 +121,9 @@ TEST_CASE("the model of a registry is kept if its folder cannot be written at th
   const std::size_t at = text.find(begin) + begin.size();
   const std::string saved = text.substr(at, text.find('\'', at) - at);
   CHECK(*registry::ledger_from(State::load(saved)).parameters == std::vector<float>{1, 2});
-  std::filesystem::remove(saved);
+  const std::filesystem::path rescued = std::filesystem::path(saved).parent_path();
+  CHECK(std::filesystem::status(rescued).permissions() == std::filesystem::perms::owner_all);
+  std::filesystem::remove_all(rescued);
 }
 
 TEST_CASE("tutti registry reports wrong options", "[real-time]") {

@@ -17,8 +17,6 @@ using checkpoints::CheckpointSearch;
 using checkpoints::FoundCheckpoint;
 using checkpoints::has_checkpoint;
 using checkpoints::newest_position;
-using checkpoints::position_of;
-using checkpoints::read_position;
 using checkpoints::read_step;
 
 inline constexpr base::StoredFormat training_format{"training checkpoint", 2};

@@ -138,8 +138,7 @@ std::uint64_t Checkpointer::extra_checkpoint_bytes() {
 
 void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t step, bool last) {
   if (setup_.options().output_dir.empty()) return;
-  const double test_loss = metrics.test(stepper, true).loss;
-  setup_.output().note_test_loss(test_loss);
+  setup_.output().note_test(metrics.quality(stepper, true));
   State common = snapshot(step);
   State own = state_of_model(setup_.model());
   std::optional<RankStates> states;
@@ -149,13 +148,13 @@ void Checkpointer::write(TrainingStepper& stepper, Metrics& metrics, std::size_t
   if (setup_.placement() != nullptr)
     states.emplace(setup_.world(), whole_arrays(*setup_.placement(), setup_.model()));
   if (setup_.world().rank() == 0) {
-    common.set_real("test_loss", test_loss);
     if (!metrics.averaged_model().empty())
       common.borrow_array("parameters", std::span(metrics.averaged_model()));
     const base::StreamedArrays streamed = states ? states->add_to(common) : base::StreamedArrays();
     setup_.output().save(std::move(common), last, setup_.environment().stop_requested, streamed);
   }
   if (states) states->finish();
+  setup_.output().publish(setup_.world());
 }
 
 void Checkpointer::write_alone(TrainingStepper& stepper) {
@@ -171,22 +170,23 @@ void Checkpointer::save_after_failure(const std::exception& error, TrainingStepp
   // With a part of the model on each rank, the last checkpoint is the newest complete model.
   const bool has_whole_model = setup_.model().parameters.size() == setup_.replica().parameter_count();
   if (setup_.options().output_dir.empty() || !has_whole_model) return;
-  const auto save = [&] {
-    if (dynamic_cast<const DivergedAlone*>(&error) != nullptr) return true;
+  const auto save = [&]() -> std::optional<std::uint64_t> {
+    if (dynamic_cast<const DivergedAlone*>(&error) != nullptr) return 0;
     State checkpoint = snapshot(step);
     if (stepper == nullptr || !stepper->save_alone(checkpoint)) checkpoint.set_integer("partial", 1);
-    if (checkpoint.integer("step") == 0) return true;
+    if (checkpoint.integer("step") == 0) return 0;
     setup_.replica().executor().save(ModelExecutor::Arrays::all);
-    return setup_.output().rescue(std::move(checkpoint));
+    if (!setup_.output().rescue(checkpoint)) return {};
+    return checkpoint.contains("partial") ? 0 : checkpoint.integer("step");
   };
   // All ranks notice a failed collective, at the end of their step.
   const bool collective_failed = dynamic_cast<const PeerLostError*>(&error) != nullptr ||
                                  dynamic_cast<const TimeoutError*>(&error) != nullptr ||
                                  dynamic_cast<const MismatchError*>(&error) != nullptr;
-  if (collective_failed)
-    save_on_lowest_survivor(setup_.world(), setup_.environment().clock, Seconds(10) + 2 * longest_step, save);
-  else
-    save_without_waiting(setup_.world(), save);
+  if (!collective_failed) return save_without_waiting(setup_.world(), save);
+  const Rescued rescued = save_on_lowest_survivor(setup_.world(), setup_.environment().clock,
+                                                  Seconds(10) + 2 * longest_step, save);
+  if (rescued.step > 0) setup_.output().note_rescue(rescued.step, rescued.node);
 }
 
 }  // namespace tutti::train

@@ -17,21 +17,19 @@
 #include "base/file.hpp"
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
-#include "checkpoints/ranks.hpp"
+#include "checkpoints/lock.hpp"
+#include "checkpoints/newest.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "train/agreement.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 #include "train/checkpoints/stored_options.hpp"
 #include "train/output/run_output.hpp"
 
 namespace tutti::train {
 namespace {
 
-using checkpoints::first_nonempty_string;
-
-/// An NFS 4 server keeps the lock of a dead host until its lease expires, on Linux after 90 s.
-constexpr Seconds lock_timeout{120};
+using checkpoints::first_nonempty_string, checkpoints::is_locked, checkpoints::lock_timeout;
 
 /// Whether two paths name the same folder, which need not exist.
 bool is_same_folder(const std::filesystem::path& a, const std::filesystem::path& b) {
@@ -103,7 +101,7 @@ State broadcast_outline(Communicator& world, Rank source, const State& checkpoin
 Resumed share_checkpoint(Communicator& world, Rank source, const std::string& run,
                          const FoundCheckpoint& found) {
   const bool is_source = world.rank() == source;
-  Resumed resumed{.source = source, .path = broadcast_string(world, found.path, source)};
+  Resumed resumed{.source = source, .path = found.path};
   if (resumed.path != run)
     resumed.folder = run;
   else if (on_any_rank(world, is_source && is_newest(run)))
@@ -136,15 +134,11 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   const bool may_begin = on_any_rank(world, world.rank() == 0 && is_output);
   if (may_begin || restarted) await_earlier_attempt(world, run, environment);
 
-  CheckpointSearch search;
-  const Rank source = checkpoints::search_on_all_ranks(world, run, upgrade_checkpoint, search);
-  const std::string damage = search.damage;
+  const std::optional<checkpoints::Newest> newest = checkpoints::find_newest(world, run, upgrade_checkpoint);
   const auto warn = [&](const std::string& text) {
     if (world.rank() == 0 && !text.empty()) collectives::log_of(world)(base::Level::warning, "{}", text);
   };
-  if (source == world.size()) {
-    // A run whose checkpoints are all damaged must not be replaced by a new one.
-    if (!damage.empty()) throw base::AgreedError(damage);
+  if (!newest) {
     const std::string partial = first_nonempty_string(world, note_on_partial(run));
     agreed(world, [&] {
       if (world.rank() == 0 && !may_begin) throw_no_checkpoint(run, partial);
@@ -158,13 +152,12 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
     if (world.rank() == 0)
       environment.reporter.decided(
           fmt::format("'{}' has no checkpoint to continue from, so the run begins", run));
-    options.overwrite = options.overwrite || is_output;
     return std::nullopt;
   }
 
-  Resumed resumed = share_checkpoint(world, source, run, std::move(search.found).value_or(FoundCheckpoint{}));
-  if (!damage.empty()) warn(fmt::format("{}; '{}' is used instead", damage, resumed.path));
-  warn(first_nonempty_string(world, note_on_partial(run, position_of(resumed.checkpoint))));
+  Resumed resumed = share_checkpoint(world, newest->source, run, newest->found);
+  warn(newest->found.warning);
+  warn(first_nonempty_string(world, note_on_partial(run, newest->label.position)));
   if (resumed.checkpoint.contains("partial"))
     warn(
         fmt::format("'{}' lacks the codec state or the replicas of other ranks, so the result will differ "

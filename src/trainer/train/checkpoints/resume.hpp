@@ -25,11 +25,10 @@ struct Resumed {
 
 /// Reads the checkpoint that `options.resume` names. Takes the options in `options.inherited` from it.
 ///
-/// Hosts need not share the folder of the run: rank 0 reads its newest checkpoint, the other ranks look for a
-/// newer one, and the rank with the newest supplies it. So with a shared folder, only rank 0 reads one.
+/// Hosts need not share the folder of the run; see checkpoints::find_newest().
 ///
-/// Returns nothing if the run begins: without --resume, or if it names the output folder and no rank has a
-/// checkpoint there. Then `options.overwrite` is set, for the logs of attempts that have saved nothing.
+/// Returns nothing if the run begins: without --resume, or if it names the output folder and no rank knows of
+/// a checkpoint there.
 ///
 /// Collective. Throws AgreedError, or SystemError on all ranks if an earlier attempt keeps the folder locked.
 std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,

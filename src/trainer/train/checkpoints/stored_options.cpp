@@ -14,7 +14,7 @@
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
 #include "train/agreement.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 
 namespace tutti::train {
 namespace {

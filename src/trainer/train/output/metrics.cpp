@@ -1,6 +1,7 @@
 #include "train/output/metrics.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 #include "base/median.hpp"
@@ -8,6 +9,16 @@
 #include "train/layouts/placement.hpp"
 
 namespace tutti::train {
+namespace {
+
+/// The error rate of always predicting the most frequent class.
+double baseline_error(const data::Dataset& train) {
+  std::vector<double> counts(train.classes);
+  for (const std::uint32_t label : train.all_labels()) ++counts[label];
+  return 1 - std::ranges::max(counts) / static_cast<double>(train.all_labels().size());
+}
+
+}  // namespace
 
 Metrics::OpenEpoch Metrics::open_epoch(const TrainingStepper& stepper) const {
   OpenEpoch epoch = epoch_;
@@ -23,6 +34,8 @@ std::uint64_t Metrics::take_sent_bytes(const TrainingStepper& stepper) {
 void Metrics::add_step(StepResult result, std::size_t steps, double seconds, const TrainingStepper& stepper) {
   test_.reset();
   averaged_model_ = std::vector<float>();
+  constexpr double weight_of_step = 0.25;
+  recent_loss_ = std::lerp(recent_loss_.value_or(result.loss), result.loss, weight_of_step);
   step_seconds_.push_back(seconds);
   epoch_.seconds += seconds;
   epoch_.steps += static_cast<double>(steps);
@@ -57,6 +70,18 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
   const SampleTotals all = sum_over(context.world, part);
   const auto samples = static_cast<double>(context.replica.data().test.samples());
   return test_.emplace(Test{.loss = all.loss / samples, .accuracy = all.correct / samples});
+}
+
+ModelQuality Metrics::quality(TrainingStepper& stepper, bool keeps_model) {
+  constexpr double share_of_guessing = 0.5;
+  const Test& tested = test(stepper, keeps_model);
+  const data::Dataset& train = setup_.replica().data().train;
+  const double good_loss = share_of_guessing * baseline_loss(train, setup_.options().loss == "squared");
+  // A few confident mistakes can dominate the loss of a good classifier.
+  const bool passes_test = setup_.replica().classification()
+                               ? 1 - tested.accuracy < share_of_guessing * baseline_error(train)
+                               : tested.loss < good_loss;
+  return {tested.loss, passes_test || recent_loss_.value_or(good_loss) < good_loss};
 }
 
 std::uint64_t Metrics::replica_hash() {

@@ -51,6 +51,9 @@ class Metrics {
   /// copies the tested model to averaged_model(). Collective.
   const Test& test(TrainingStepper& stepper, bool keeps_model = false);
 
+  /// Calls test(), and judges the model for its checkpoint. Collective.
+  ModelQuality quality(TrainingStepper& stepper, bool keeps_model = false);
+
   /// The model that test() has kept, if replicas differ. Otherwise empty.
   std::span<const float> averaged_model() const { return averaged_model_; }
 
@@ -72,6 +75,7 @@ class Metrics {
   std::optional<Test> test_;
   std::vector<float> averaged_model_;
   std::uint64_t sent_bytes_ = 0;
+  std::optional<double> recent_loss_;  ///< a moving average of the training loss over a few steps
 
   OpenEpoch epoch_;                   ///< without the totals that the stepper still has
   std::vector<double> step_seconds_;  ///< of the steps of this epoch that this object has seen

@@ -139,7 +139,7 @@ void RunLog::open(const std::string& folder, bool append, bool steps) {
   journal_.path = path(journal_name);
   if (steps) steps_.path = path(steps_name);
   if (append) return;
-  // Truncate the metrics file rather than remove it: RunFolder holds its lock.
+  // Truncate the metrics file rather than remove it, since it marks the directory of a run.
   std::error_code error;
   if (std::filesystem::exists(metrics_.path, error)) std::filesystem::resize_file(metrics_.path, 0, error);
   if (!error) std::filesystem::remove(journal_.path, error);

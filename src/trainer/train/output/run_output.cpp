@@ -8,18 +8,18 @@
 #include <cctype>
 #include <cerrno>
 #include <chrono>
-#include <cmath>
 #include <ctime>
 #include <exception>
 #include <filesystem>
 #include <span>
-#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/file.hpp"
 #include "base/spelling.hpp"
+#include "checkpoints/pointer.hpp"
 #include "train/agreement.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 
 namespace tutti::train {
 namespace {
@@ -66,14 +66,7 @@ std::string short_name(const std::string& data) {
   return name.empty() ? "data" : name.substr(0, 40);
 }
 
-}  // namespace
-
-bool is_in_run_folders(const std::string& path) {
-  const std::string name = fs::path(path).filename().string();
-  return path == fmt::format("{}/{}", run_folders, name) && !name.empty() && !name.starts_with('.') &&
-         name.find('\0') == std::string::npos;
-}
-
+/// The current time for use in a file name, such as "2026-12-20-183005".
 std::string time_stamp() {
   const std::time_t now = std::time(nullptr);
   std::tm parts{};
@@ -83,13 +76,18 @@ std::string time_stamp() {
   return text.data();
 }
 
-bool is_locked(const std::string& folder, bool also_shared) {
-  const std::string path = fmt::format("{}/{}", folder, RunLog::metrics_name);
-  // On NFS, an exclusive lock needs writing.
-  const transport::Descriptor file(
-      open(path.c_str(), (also_shared ? O_RDWR : O_RDONLY) | O_NOFOLLOW | O_CLOEXEC));
-  return file && flock(file.number(), (also_shared ? LOCK_EX : LOCK_SH) | LOCK_NB) != 0 &&
-         errno == EWOULDBLOCK;
+/// Whether the command may begin a run in its output directory because it also resumes that directory. The
+/// logs and the partial checkpoint of an earlier attempt are then its own.
+bool begins_own_run(const TrainOptions& options, bool is_resumed) {
+  return !is_resumed && !options.resume.empty();
+}
+
+}  // namespace
+
+bool is_in_run_folders(const std::string& path) {
+  const std::string name = fs::path(path).filename().string();
+  return path == fmt::format("{}/{}", run_folders, name) && !name.empty() && !name.starts_with('.') &&
+         name.find('\0') == std::string::npos;
 }
 
 bool try_with_final_model_lock(const std::string& folder, const std::function<void()>& action) {
@@ -101,7 +99,8 @@ bool try_with_final_model_lock(const std::string& folder, const std::function<vo
   return true;
 }
 
-RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : path_(options.output_dir) {
+RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed, bool is_own)
+    : path_(options.output_dir) {
   std::error_code error;
   if (path_ == new_run_folder) {
     if (!resumed.empty() && fs::exists(base::status_of(fs::path(resumed) / RunLog::metrics_name)))
@@ -113,7 +112,7 @@ RunFolder::RunFolder(const TrainOptions& options, const std::string& resumed) : 
   continues_ =
       !resumed.empty() && fs::exists(base::status_of(resumed)) && fs::equivalent(path_, resumed, error);
   if (error) base::fail<SystemError>("cannot open '{}': {}", path_, base::errno_text(error.value()));
-  if (!continues_ && !options.overwrite) require_no_run(path_);
+  if (!continues_ && !options.overwrite && !is_own) require_no_run(path_);
   require_writable_names();
   lock(options.elastic);
 }
@@ -125,21 +124,17 @@ void RunFolder::make_new(const std::string& data) {
   for (int number = 2; !make_folder(path_); ++number) path_ = fmt::format("{}-{}", start, number);
 }
 
-/// Locks metrics.jsonl. The kernel releases the lock when the process exits.
+/// Also creates metrics.jsonl, by which other commands recognize the directory of a run.
 void RunFolder::lock(bool is_shared) {
+  using checkpoints::Lock;
+  // The lock may meet is_locked() of another process, which holds it for a moment.
+  constexpr Seconds patience{1};
+  if (!lock_.emplace(path_, is_shared ? Lock::Mode::shared : Lock::Mode::exclusive, patience))
+    base::fail<SystemError>("another run writes to '{}' now; choose another --output-dir", path_);
   const std::string path = fmt::format("{}/{}", path_, RunLog::metrics_name);
-  const int access = is_shared ? O_RDWR : O_WRONLY;  // on NFS, a shared lock needs reading
-  lock_ =
-      transport::Descriptor(open(path.c_str(), access | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0644));
-  if (!lock_) base::fail<SystemError>("cannot write '{}': {}", path, base::errno_text(errno));
-  // On network file systems without locks, this fails with other errors, and nothing protects the folder.
-  // A shared lock may meet is_locked() of another process, which holds its lock for a moment.
-  for (int attempts = is_shared ? 20 : 1;
-       flock(lock_.number(), (is_shared ? LOCK_SH : LOCK_EX) | LOCK_NB) != 0 && errno == EWOULDBLOCK;) {
-    if (--attempts == 0)
-      base::fail<SystemError>("another run writes to '{}' now; choose another --output-dir", path_);
-    std::this_thread::sleep_for(std::chrono::milliseconds(50));
-  }
+  if (!transport::Descriptor(
+          open(path.c_str(), O_WRONLY | O_CREAT | O_APPEND | O_NOFOLLOW | O_CLOEXEC, 0644)))
+    base::fail<SystemError>("cannot write '{}': {}", path, base::errno_text(errno));
 }
 
 /// Checks that the files that the run may replace are regular and writable.
@@ -163,33 +158,31 @@ void RunFolder::require_writable_names() const {
 
 void RunOutput::open(const TrainOptions& options, const std::optional<Resumed>& resumed, const State& example,
                      std::uint64_t extra_bytes, std::size_t writes) {
-  folder_.emplace(options, resumed ? resumed->folder : "");
+  folder_.emplace(options, resumed ? resumed->folder : "", begins_own_run(options, resumed.has_value()));
   if (resumed && resumed->restarted)
     base::require(folder_->continues(),
                   "the launcher has restarted this command, which would train again from '{}'; give --resume "
                   "and --output-dir the same directory, so that each attempt continues the one before",
                   resumed->path);
-  CheckpointStore checkpoints(folder_->path(), options.keep,
-                              resumed ? resumed->checkpoint.find_real("best_test_loss") : std::nullopt);
-  if (options.elastic) checkpoints.allow_other_writers();
-  if (options.elastic && resumed) best_test_loss_ = resumed->checkpoint.find_real("best_test_loss");
   // A member that became rank 0 in the last generation gets here only after the run has ended. Another member
   // may have found the folder unlocked meanwhile, and be writing the final model.
-  try_with_final_model_lock(folder_->path(), [&] { checkpoints.remove_unfinished(); });
-  checkpoints.require_room(example, extra_bytes, writes);
-  // If the checkpoint comes from another host, this one may still have the run that was replaced.
-  const bool holds_this_run =
-      options.elastic || (resumed && folder_->continues() &&
-                          next_run_number(folder_->path()) > position_of(resumed->checkpoint).run_number);
-  if (!holds_this_run) checkpoints.replace_all();
+  try_with_final_model_lock(folder_->path(), [&] { checkpoints::remove_unfinished(folder_->path()); });
+  keep_models_in(folder_->path(), options, resumed);
+  keeper_->require_room(base::StateEncoder(example).size() + extra_bytes, writes);
   logs_.open(folder_->path(), folder_->continues(), options.log_steps);
-  checkpoints_ = std::move(checkpoints);
+}
+
+void RunOutput::keep_models_in(const std::string& path, const TrainOptions& options,
+                               const std::optional<Resumed>& resumed) {
+  using checkpoints::Writers;
+  keeper_.emplace(path, options.keep, options.elastic ? Writers::several : Writers::lock_holder);
+  if (resumed) keeper_->continue_from(resumed->checkpoint);
 }
 
 void RunOutput::share(Communicator& world, const TrainOptions& options,
                       const std::optional<Resumed>& resumed) {
-  path_ = options.output_dir;
-  if (path_ == new_run_folder) {
+  std::string path = options.output_dir;
+  if (path == new_run_folder) {
     const std::string chosen = broadcast_string(world, folder_ ? folder_->path() : "");
     agreed(world, [&] {
       if (folder_ || (resumed && !chosen.empty() && chosen == resumed->folder)) return;
@@ -200,44 +193,51 @@ void RunOutput::share(Communicator& world, const TrainOptions& options,
           chosen, run_folders);
       require_no_run(chosen);
     });
-    path_ = chosen;
+    path = chosen;
   }
-  keep_ = options.keep;
-  if (resumed) best_test_loss_ = resumed->checkpoint.find_real("best_test_loss");
+  if (!keeper_) keep_models_in(path, options, resumed);
   // An elastic run never replaces another one in its folder.
   if (options.elastic || (resumed && on_any_rank(world, folder_ && folder_->continues()))) {
-    run_number_ = resumed ? position_of(resumed->checkpoint).run_number : 0;
+    if (resumed) run_ = checkpoints::label_of(resumed->checkpoint);
+    run_.run_id = 0;  // only an elastic run has one, and its Synchronizer saves it
     return;
   }
+  // Runs that begin on different nodes know nothing of each other, so the date tells them apart.
+  const auto date = std::chrono::system_clock::now().time_since_epoch();
+  std::uint64_t& number = run_.position.run_number;
+  const bool is_own = begins_own_run(options, resumed.has_value());
   agreed(world, [&] {
-    if (!options.overwrite) require_no_run(path_);
-    run_number_ = next_run_number(path_);
+    if (!options.overwrite && !is_own) require_no_run(path);
+    number = std::max(next_run_number(path), static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
   });
-  // A command that continues its own run may later meet a host that has an older run in a folder of that
-  // name. Nothing relates the two, except the dates on which they began.
-  if (!resumed && !options.resume.empty()) {
-    const auto date = std::chrono::system_clock::now().time_since_epoch();
-    run_number_ = std::max(run_number_, static_cast<std::uint64_t>(date / std::chrono::milliseconds(1)));
+  world.allreduce(number, Op::max, {.name = "run number"});
+  // A launcher may repeat a command that resumes its own directory on nodes that lack the checkpoints.
+  run_.overwrites = options.overwrite && !is_own;
+}
+
+void RunOutput::note_test(const ModelQuality& quality) {
+  if (keeper_) keeper_->note_test(quality);
+}
+
+void RunOutput::write_alone(State checkpoint) {
+  checkpoints::set_run(checkpoint, run_);
+  keeper_->save_unless_newer(std::move(checkpoint));
+  mark_as_latest(keeper_->store().folder().string());
+}
+
+void RunOutput::note_rescue(std::uint64_t step, const std::string& node) {
+  try {
+    checkpoints::update_pointer(keeper_->store().folder(),
+                                {{.position = {run_.position.run_number, step}}, node});
+  } catch (const Error& error) {
+    log_(base::Level::warning, "this node cannot record where the checkpoint is: {}", error.what());
   }
-  world.allreduce(run_number_, Op::max, {.name = "run number"});
-}
-
-void RunOutput::note_test_loss(double loss) {
-  last_test_loss_ = loss;
-  if (std::isfinite(loss) && (!best_test_loss_ || loss < *best_test_loss_)) best_test_loss_ = loss;
-}
-
-void RunOutput::write_by_step(State checkpoint) const {
-  checkpoint.set_integer("run_number", run_number_);
-  if (best_test_loss_) checkpoint.set_real("best_test_loss", *best_test_loss_);
-  CheckpointStore(path_, keep_, best_test_loss_).rescue(checkpoint, last_test_loss_);
-  mark_as_latest(path_);
 }
 
 void RunOutput::save_unless_newer(State checkpoint) {
   const std::uint64_t step = checkpoint.integer("step");
   try {
-    write_by_step(std::move(checkpoint));
+    write_alone(std::move(checkpoint));
   } catch (const Error& error) {
     log_.once(base::Level::warning, "step {} has no checkpoint: {}", step, error.what());
   }
@@ -246,16 +246,16 @@ void RunOutput::save_unless_newer(State checkpoint) {
 void RunOutput::close() {
   flush();
   logs_ = {};
-  checkpoints_.reset();
   folder_.reset();
 }
 
 bool RunOutput::rescue(State checkpoint) {
+  const std::string path = keeper_->store().folder().string();
   try {
-    write_by_step(checkpoint);
-    const std::string partial = checkpoint.contains("partial") ? note_on_partial(path_) : "";
+    write_alone(checkpoint);
+    const std::string partial = checkpoint.contains("partial") ? note_on_partial(path) : "";
     log_(base::Level::error, "training has failed after step {}; continue with --resume {}",
-         checkpoint.integer("step"), base::shell_word(path_));
+         checkpoint.integer("step"), base::shell_word(path));
     if (!partial.empty()) log_(base::Level::warning, "{}", partial);
     return true;
   } catch (const std::exception& error) {
@@ -275,20 +275,27 @@ void RunOutput::save(State checkpoint, bool last, const std::function<bool()>& g
   if (!is_open()) return;
   const std::string before = std::move(checkpoint_error_);
   const std::uint64_t step = checkpoint.integer("step");
-  checkpoint.set_integer("run_number", run_number_);
+  checkpoints::set_run(checkpoint, run_);
   try {
     if (last)
-      checkpoints_->save_last(checkpoint, log_, give_up, streamed);
+      keeper_->save_last(checkpoint, log_, give_up, streamed);
     else
-      checkpoints_->save(std::move(checkpoint), streamed);
-    checkpoint_error_ = checkpoints_->problem();
-    if (checkpoint_error_.empty()) mark_as_latest(folder_->path());
+      keeper_->save(checkpoint, streamed);
+    checkpoint_error_ = keeper_->problem();
+    if (checkpoint_error_.empty()) {
+      mark_as_latest(folder_->path());
+      written_ = checkpoints::label_of(checkpoint);
+    }
   } catch (const std::exception& error) {
     checkpoint_error_ =
         last ? error.what() : fmt::format("step {} has no checkpoint: {}", step, error.what());
   }
   if (!last && before.empty() && !checkpoint_error_.empty())
     log_(base::Level::warning, "{}", checkpoint_error_);
+}
+
+void RunOutput::publish(Communicator& world) {
+  keeper_->store().publish(world, std::exchange(written_, std::nullopt));
 }
 
 std::string RunOutput::metrics() const {

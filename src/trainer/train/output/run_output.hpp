@@ -8,11 +8,11 @@
 #include <string_view>
 
 #include "base/log.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "checkpoints/lock.hpp"
+#include "train/checkpoints/model_keeper.hpp"
 #include "train/checkpoints/resume.hpp"
 #include "train/options.hpp"
 #include "train/output/reporter.hpp"
-#include "transport/descriptor.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::train {
@@ -26,12 +26,6 @@ inline constexpr std::string_view new_run_folder = "tutti-runs/DATE-TIME-DATA";
 /// Whether a path names an entry directly in `run_folders`.
 bool is_in_run_folders(const std::string& path);
 
-/// The current time for use in a file name, such as "2026-12-20-183005".
-std::string time_stamp();
-
-/// Whether a process has a RunFolder for this folder. Those of elastic runs count only with `also_shared`.
-bool is_locked(const std::string& folder, bool also_shared = false);
-
 /// Calls `action` with the lock under which a member of an elastic run saves the final model in place of
 /// rank 0. Returns false at once if another process has the lock. On a file system without locks, all
 /// processes act.
@@ -42,9 +36,10 @@ bool try_with_final_model_lock(const std::string& folder, const std::function<vo
 class RunFolder {
  public:
   /// Chooses the folder by --output-dir, --overwrite and --data, creates it and locks it. `resumed` is
-  /// Resumed::folder; it may be empty. Throws InvalidArgument if the
-  /// folder has the model of another run, and SystemError if it cannot be used.
-  explicit RunFolder(const TrainOptions& options, const std::string& resumed = "");
+  /// Resumed::folder; it may be empty. With `is_own`, the files of an attempt without a checkpoint may be
+  /// there. Throws InvalidArgument if the folder has the model of another run, and SystemError if it cannot
+  /// be used.
+  explicit RunFolder(const TrainOptions& options, const std::string& resumed = "", bool is_own = false);
 
   const std::string& path() const { return path_; }
 
@@ -58,7 +53,7 @@ class RunFolder {
 
   std::string path_;
   bool continues_ = false;
-  transport::Descriptor lock_;
+  std::optional<checkpoints::Lock> lock_;
 };
 
 /// Everything that a run writes: its folder, checkpoints and logs. Only rank 0 opens it; on other ranks, and
@@ -81,11 +76,14 @@ class RunOutput {
   /// Collective.
   void share(Communicator& world, const TrainOptions& options, const std::optional<Resumed>& resumed);
 
-  /// Call on every rank with the test loss of each checkpoint; rescue() needs it.
-  void note_test_loss(double loss);
+  /// Call on every rank with the test of each checkpoint; rescue() needs it too.
+  void note_test(const ModelQuality& quality);
 
   /// Writes a checkpoint after a failure, and tells the user how to continue. Returns whether that succeeded.
   bool rescue(State checkpoint);
+
+  /// Records that another rank has saved this step after a failure, unless this node can see its file.
+  void note_rescue(std::uint64_t step, const std::string& node);
 
   /// Writes a checkpoint unless the folder has one that is as new. Any number of processes may do so at once.
   void save_unless_newer(State checkpoint);
@@ -93,7 +91,7 @@ class RunOutput {
   /// Lets another process of an elastic run take over the folder.
   void close();
 
-  bool is_open() const { return checkpoints_.has_value(); }
+  bool is_open() const { return folder_ && keeper_; }
 
   /// The logs; flush() writes them.
   RunLog& logs() { return logs_; }
@@ -105,8 +103,11 @@ class RunOutput {
   void save(State checkpoint, bool last = false, const std::function<bool()>& give_up = {},
             const base::StreamedArrays& streamed = {});
 
+  /// Tells the other nodes where the checkpoint of save() is. Collective.
+  void publish(Communicator& world);
+
   /// Path of the newest checkpoint; empty if there is none.
-  std::string checkpoint() const { return checkpoints_ ? checkpoints_->newest() : ""; }
+  std::string checkpoint() const { return is_open() ? keeper_->newest() : ""; }
 
   /// Path of metrics.jsonl; empty if it is not written.
   std::string metrics() const;
@@ -115,23 +116,21 @@ class RunOutput {
   std::string problem() const { return checkpoint_error_.empty() ? log_error_ : checkpoint_error_; }
 
   /// Whether the newest checkpoint has a model that has diverged. All other problems are those of files.
-  bool has_diverged() const { return is_open() && checkpoints_->has_diverged(); }
+  bool has_diverged() const { return is_open() && keeper_->has_diverged(); }
 
  private:
-  void write_by_step(State checkpoint) const;
+  void keep_models_in(const std::string& path, const TrainOptions& options,
+                      const std::optional<Resumed>& resumed);
+  void write_alone(State checkpoint);
 
   base::Log log_;
   std::optional<RunFolder> folder_;
-  std::optional<CheckpointStore> checkpoints_;
   RunLog logs_;
-  // All ranks know the values below.
-  std::string path_;
-  std::size_t keep_ = 1;
-  std::uint64_t run_number_ = 0;
-  std::optional<double> best_test_loss_;
-  std::optional<double> last_test_loss_;
-  std::string checkpoint_error_;  ///< from the last save()
-  std::string log_error_;         ///< from the last flush()
+  std::optional<ModelKeeper> keeper_;          ///< all ranks have one after share()
+  checkpoints::Label run_;                     ///< the run to which the checkpoints belong
+  std::optional<checkpoints::Label> written_;  ///< what publish() has to announce
+  std::string checkpoint_error_;               ///< from the last save()
+  std::string log_error_;                      ///< from the last flush()
 };
 
 }  // namespace tutti::train

@@ -31,8 +31,9 @@ void save_after(const std::string& directory, Rank ranks, const std::string& met
 
 std::map<std::string, std::string> files_in(const std::string& directory) {
   std::map<std::string, std::string> files;
-  for (const auto& entry : fs::directory_iterator(directory))
-    files[entry.path().filename()] = *base::map_file(entry.path());
+  for (const auto& entry : fs::directory_iterator(directory)) {
+    if (entry.path().extension() == ".tutti") files[entry.path().filename()] = *base::map_file(entry.path());
+  }
   return files;
 }
 

@@ -12,7 +12,7 @@
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 #include "train/checkpoints/resume.hpp"
 #include "train/output/run_output.hpp"
 
@@ -40,7 +40,7 @@ State write_run(const std::string& folder, const std::string& flag = "--lr",
   State checkpoint = search_checkpoint(folder).found.value().checkpoint;
   checkpoint.set("options/" + flag, value);
   checkpoint.set_integer("step", checkpoint.integer("step") + 1);
-  CheckpointStore(folder, 1, {}).save(checkpoint);
+  checkpoint.save(folder + "/checkpoint.tutti");
   return checkpoint;
 }
 

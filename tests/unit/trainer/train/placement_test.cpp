@@ -9,7 +9,7 @@
 #include "short_runs.hpp"
 #include "support/catch.hpp"
 #include "support/idx.hpp"
-#include "train/checkpoints/checkpoint_store.hpp"
+#include "train/checkpoints/find_checkpoint.hpp"
 #include "tutti/error.hpp"
 
 using namespace tutti;

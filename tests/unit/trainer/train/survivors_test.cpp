@@ -15,19 +15,24 @@ TEST_CASE("the ranks save in turn until one succeeds, and the others return only
   std::array<bool, 5> tried{};
   std::array<bool, 5> returned_after_save{};
   std::atomic<bool> saved = false;
+  std::uint64_t step_of_other = 0;
   run_local_catching(5, {}, [&](Communicator& world) {
     const auto rank = static_cast<std::size_t>(world.rank());
     if (rank == 0) throw std::runtime_error("lost");
-    save_on_lowest_survivor(world, clock, Seconds(60), [&] {
-      tried[rank] = true;
-      if (rank == 1) throw std::runtime_error("lost while saving");
-      if (rank == 2) return false;  // its disk is full
-      return saved = true;
-    });
+    const Rescued rescued =
+        save_on_lowest_survivor(world, clock, Seconds(60), [&]() -> std::optional<std::uint64_t> {
+          tried[rank] = true;
+          if (rank == 1) throw std::runtime_error("lost while saving");
+          if (rank == 2) return {};  // its disk is full
+          saved = true;
+          return 7;
+        });
+    if (rank == 4) step_of_other = rescued.step;
     returned_after_save[rank] = saved;
   });
   CHECK(tried == std::array{false, true, true, true, false});
   CHECK(returned_after_save[4]);
+  CHECK(step_of_other == 7);
 }
 
 TEST_CASE("a rank that hangs does not keep the next one from saving") {
