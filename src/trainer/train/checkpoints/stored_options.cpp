@@ -41,7 +41,8 @@ std::string automatic_key(std::string_view flag) {
 
 /// Returns a stored option as a user would write it.
 std::string spelled_option(const State& checkpoint, std::string_view flag, Rank ranks) {
-  if (checkpoint.contains(automatic_key(flag))) return "auto";
+  const bool may_be_automatic = std::ranges::count(automatic_options, flag, &AutomaticOption::flag) > 0;
+  if (may_be_automatic && checkpoint.contains(automatic_key(flag))) return "auto";
   if (flag == "--sync") return setting_in(checkpoint).shortest(ranks).method;
   if (flag == "--codec") return setting_in(checkpoint).shortest(ranks).codec;
   return option_in(checkpoint, flag);
