@@ -590,7 +590,16 @@ void Driver::create_stepper(bool may_begin_phase) {
 
 void Driver::begin_journal() {
   if (!depends_on_time()) return;
-  auto header = journal_header(run_.step, run_.options.method, run_.options.reducer.codec);
+  if (!run_.options.research.replay.empty()) {
+    // The options that the program omits get the recorded values, which may be the defaults of another
+    // release.
+    std::optional<JournalHeader> recorded;
+    collectives::agreed(run_.world,
+                        [&] { recorded = recorded_header(run_.options.research.replay, run_.step); });
+    if (recorded) follow_setting(recorded->setting().text());
+  }
+  const Setting resolved = run_.setting().resolved(run_.world.size());
+  auto header = journal_header(run_.step, resolved.method, resolved.codec);
   header.order = describe_order(run_.world, run_.options.reducer.order,
                                 methods::may_compress(phases_, run_.options.reducer.codec));
   if (!run_.options.research.replay.empty())

@@ -7,33 +7,99 @@
 
 #include "base/error.hpp"
 #include "base/settings.hpp"
+#include "base/stored_format.hpp"
 #include "collectives/communicator/state.hpp"
+#include "synchronizer/state_format.hpp"
 
 namespace tutti::synchronizer {
 
 namespace {
 
-/// The version of the file format. It changes when another version of tutti could misread a journal.
-constexpr int journal_format = 5;
+/// The first line of each section names the format. Its version changes when another release could misread a
+/// journal.
+constexpr base::StoredFormat journal_format{"journal", 6};
+
+/// Brings a line of a section to the current version. Version 5, of tutti 0.4 and 0.5, has the method, the
+/// codec and the plans without the options that had their defaults.
+void upgrade_journal_line(base::Json& line, std::uint64_t version) {
+  if (version == journal_format.version) return;
+  base::require(version == 5,
+                "it has format {}, which is older than tutti 0.4; use the release that wrote it", version);
+  const auto resolved = [](const Setting& spelled) {
+    State no_state;
+    return upgrade_method_of_version_1(no_state, spelled);
+  };
+  if (line.value("event", "") == "plan")
+    line["resolved"] = resolved(Setting::from_text(line.at("plan").get<std::string>())).text();
+  if (line.value("event", "") != "begin") return;
+  base::Json& options = line["options"];
+  const Setting setting = resolved({options.value("method", ""), options.value("codec", "")});
+  options.update({{"method", setting.method}, {"codec", setting.codec}});
+}
+
+/// Calls `read` with each upgraded line of the sections that begin after `step`, or with only their first
+/// lines. Returns the first steps of all sections. `action` completes the message for a line that fails.
+template <class Read>
+std::set<std::size_t> read_sections(std::string_view journal, std::size_t step, bool only_headers,
+                                    std::string_view action, const Read& read) {
+  std::set<std::size_t> first_steps;
+  std::uint64_t version = journal_format.version;
+  bool is_wanted = true;
+  std::size_t number = 0;
+  for (auto end = journal.find('\n'); end != std::string_view::npos; end = journal.find('\n')) {
+    const std::string_view text = journal.substr(0, end);
+    journal.remove_prefix(end + 1);
+    ++number;
+    if (only_headers && text.find(R"("begin")") == std::string_view::npos) continue;
+    try {
+      auto line = base::Json::parse(text);
+      if (line.value("event", "") == "begin") {
+        version = line.at("format").get<std::uint64_t>();
+        base::require_known_version(journal_format, version, "the journal", line.value("release", ""));
+        is_wanted = *first_steps.insert(line.at("step").get<std::size_t>()).first == step;
+      } else if (only_headers) {
+        continue;
+      }
+      if (!is_wanted) continue;
+      upgrade_journal_line(line, version);
+      read(line);
+    } catch (const base::NewerFormat&) {
+      throw;
+    } catch (const std::exception& error) {
+      base::fail<InvalidArgument>("line {} of the journal cannot be {}: {}", number, action, error.what());
+    }
+  }
+  return first_steps;
+}
+
+JournalHeader header_in(const base::Json& line) {
+  JournalHeader header{.step = line.at("step").get<std::size_t>(), .order = line.value("order", "")};
+  const base::Json& options = line.at("options");
+  for (const std::string& name : options.keys())
+    header.options.emplace_back(name, options.at(name).get<std::string>());
+  return header;
+}
 
 /// Describes the first option that differs from the recorded run; empty if all match.
-std::string difference(const base::Json& begin, const JournalHeader& expected) {
-  const auto& options = begin.at("options");
-  for (const auto& [flag, value] : expected.options) {
-    if (!options.contains(flag))
-      return fmt::format(
-          "it lacks {}; another version of tutti wrote it, and only that one can repeat the run", flag);
-    const auto recorded = options.at(flag).get<std::string>();
-    if (recorded != value)
-      return fmt::format("that run had {} '{}', and this one has '{}'", flag, recorded, value);
+std::string difference(const JournalHeader& recorded, const JournalHeader& expected, Rank ranks) {
+  const auto other_value = [](std::string_view name, std::string_view then, std::string_view now) {
+    return fmt::format("that run had {} '{}', and this one has '{}'", name, then, now);
+  };
+  if (expected.option("method") && !recorded.setting().means(expected.setting(), ranks))
+    return other_value("the method", recorded.setting().shortest(ranks).text(),
+                       expected.setting().shortest(ranks).text());
+  for (const auto& [name, value] : expected.options) {
+    if (name == "method" || name == "codec") continue;
+    const std::optional<std::string> then = recorded.option(name);
+    if (!then) return fmt::format("that run had no {}, and this one has '{}'", name, value);
+    if (*then != value) return other_value(name, *then, value);
   }
-  const std::string order = begin.value("order", "");
-  if (order == expected.order) return "";
+  if (recorded.order == expected.order) return "";
   const auto text = [](const std::string& each) { return each.empty() ? "in canonical order" : each; };
   return fmt::format(
       "that run added {}, and this one adds {}; use the same order and placement, or record in canonical "
       "order, which can be replayed on any nodes",
-      text(order), text(expected.order));
+      text(recorded.order), text(expected.order));
 }
 
 }  // namespace
@@ -57,11 +123,27 @@ JournalHeader journal_header(std::size_t step, const std::string& method, const 
   return {.step = step, .options = {{"method", method}, {"codec", codec}}};
 }
 
+std::optional<std::string> JournalHeader::option(std::string_view name) const {
+  const auto found = std::ranges::find(options, name, &decltype(options)::value_type::first);
+  return found == options.end() ? std::nullopt : std::optional(found->second);
+}
+
+Setting JournalHeader::setting() const {
+  return {option("method").value_or(""), option("codec").value_or("")};
+}
+
+std::optional<JournalHeader> recorded_header(std::string_view journal, std::size_t step) {
+  std::optional<JournalHeader> header;
+  read_sections(journal, step, true, "read", [&](const base::Json& line) { header = header_in(line); });
+  return header;
+}
+
 std::string journal_line(const JournalHeader& header) {
   base::Json options = base::Json::object();
   for (const auto& [flag, value] : header.options) options[flag] = value;
-  base::Json line{
-      {"event", "begin"}, {"format", journal_format}, {"step", header.step}, {"options", options}};
+  base::Json line{{"event", "begin"}, {"step", header.step}};
+  base::stamp(line, journal_format);
+  line["options"] = options;
   if (!header.order.empty()) line["order"] = header.order;
   return line.dump();
 }
@@ -96,8 +178,8 @@ std::string pace_journal_line(std::uint64_t step, const std::vector<double>& pac
   return base::Json{{"event", "pace"}, {"step", step}, {"paces", paces}}.dump();
 }
 
-std::string plan_journal_line(std::uint64_t step, const std::string& plan) {
-  return base::Json{{"event", "plan"}, {"step", step}, {"plan", plan}}.dump();
+std::string plan_journal_line(std::uint64_t step, const std::string& plan, const std::string& resolved) {
+  return base::Json{{"event", "plan"}, {"step", step}, {"plan", plan}, {"resolved", resolved}}.dump();
 }
 
 void Replay::begin(Rank ranks) {
@@ -113,46 +195,13 @@ void Replay::begin(Rank ranks) {
 Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header, bool is_lockstep) {
   begin(ranks);
   std::string mismatch;
-  std::size_t number = 0;
-  bool wanted = true;
-  std::set<std::size_t> first_steps;  // a journal has a section for each start of its run
-  for (auto end = journal.find('\n'); end != std::string_view::npos; end = journal.find('\n')) {
-    const std::string_view text = journal.substr(0, end);
-    journal.remove_prefix(end + 1);
-    ++number;
-    try {
-      const auto json = base::Json::parse(text);
-      const std::string event = json.value("event", "");
-      if (event == "begin") {
-        const auto step = json.at("step").get<std::size_t>();
-        first_steps.insert(step);
-        wanted = step == header.step;
-        if (!wanted) continue;
-        const int format = json.at("format").get<int>();
-        base::require(
-            format == journal_format,
-            "it has format {}, but this version of tutti reads format {} only; use the version that "
-            "wrote it",
-            format, journal_format);
+  // A journal has a section for each start of its run.
+  const std::set<std::size_t> first_steps = read_sections(
+      journal, header.step, false, fmt::format("replayed on {} ranks", ranks), [&](const base::Json& line) {
+        if (line.value("event", "") != "begin") return add_line(line);
         begin(ranks);
-        mismatch = difference(json, header);
-      }
-      if (!wanted) continue;
-      if (event == "round") add_round(json);
-      if (event == "checkpoint_timer") timer_steps_.insert(json.at("step").get<std::size_t>());
-      if (event == "plan") plans_[json.at("step").get<std::uint64_t>()] = json.at("plan").get<std::string>();
-      if (event == "pace") add_paces(json);
-      if (event != "background_merges") continue;
-      const auto rank = json.at("rank").get<std::size_t>();
-      const std::size_t interval = last_steps_.at(rank).size();
-      for (const std::uint64_t step : json.at("steps").get<std::vector<std::uint64_t>>())
-        ++merged_[rank][{interval, step}];
-      last_steps_[rank].push_back(json.at("last_step").get<std::uint64_t>());
-    } catch (const std::exception& error) {
-      base::fail<InvalidArgument>("line {} of the journal cannot be replayed on {} ranks: {}", number, ranks,
-                                  error.what());
-    }
-  }
+        mismatch = difference(header_in(line), header, ranks);
+      });
   base::require(first_steps.empty() || first_steps.contains(header.step),
                 "this run begins after step {}, but the recorded run began after step {}; a replay must "
                 "begin where that run did, so resume the same checkpoint, or none for step 0",
@@ -167,6 +216,27 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
     base::require(round == next, "the journal is damaged: the line of round {} is missing", next);
     ++next;
   }
+}
+
+void Replay::add_line(const base::Json& json) {
+  const std::string event = json.value("event", "");
+  if (event == "round") add_round(json);
+  if (event == "checkpoint_timer") timer_steps_.insert(json.at("step").get<std::size_t>());
+  if (event == "plan") add_plan(json);
+  if (event == "pace") add_paces(json);
+  if (event != "background_merges") return;
+  const auto rank = json.at("rank").get<std::size_t>();
+  const std::size_t interval = last_steps_.at(rank).size();
+  for (const std::uint64_t step : json.at("steps").get<std::vector<std::uint64_t>>())
+    ++merged_[rank][{interval, step}];
+  last_steps_[rank].push_back(json.at("last_step").get<std::uint64_t>());
+}
+
+void Replay::add_plan(const base::Json& json) {
+  const Setting plan = Setting::from_text(json.at("plan").get<std::string>());
+  const auto ranks = static_cast<Rank>(contributions_.size());
+  plans_[json.at("step").get<std::uint64_t>()] =
+      plan.continuing(Setting::from_text(json.value("resolved", "")), ranks).text();
 }
 
 void Replay::add_round(const base::Json& json) {

@@ -11,6 +11,7 @@
 
 #include "base/json.hpp"
 #include "synchronizer/rounds/quorum_rounds.hpp"
+#include "synchronizer/setting.hpp"
 
 namespace tutti::synchronizer {
 
@@ -20,14 +21,24 @@ struct JournalHeader {
   /// The options that influence results, as pairs of name and value.
   std::vector<std::pair<std::string, std::string>> options = {};
   std::string order = {};  ///< see describe_order()
+
+  /// Returns the value of an option, or nothing if the header lacks it.
+  std::optional<std::string> option(std::string_view name) const;
+  /// Returns the options "method" and "codec".
+  Setting setting() const;
 };
 
 /// Describes the reduction order of a run, which a replay must reproduce. For a hierarchical reduction, the
 /// text identifies the placement of the ranks. It is empty if sums are bit-identical to canonical order.
 std::string describe_order(Communicator& world, std::optional<Order> requested, bool may_compress);
 
-/// Describes a run that starts after `step` steps. A program may add options of its own.
+/// Describes a run that starts after `step` steps. The specs should be resolved; see Setting::resolved(). A
+/// program may add options of its own.
 JournalHeader journal_header(std::size_t step, const std::string& method, const std::string& codec);
+
+/// Returns the header of the section that a Replay from this step uses, or nothing if there is none. Throws
+/// as Replay does if the first line of a section cannot be read.
+std::optional<JournalHeader> recorded_header(std::string_view journal, std::size_t step);
 
 /// The timing-dependent decisions of an earlier run, read from its journal: what each rank contributed to
 /// each round, the paces of the ranks, and the plans of `auto`. A run that follows these decisions is
@@ -39,7 +50,8 @@ class Replay {
   /// ignored.
   ///
   /// Throws InvalidArgument if a line is damaged, or if the recorded run had another number of ranks or other
-  /// options. A section without rounds is valid only with `is_lockstep`.
+  /// options, and base::NewerFormat for a journal of a later release. A section without rounds is valid only
+  /// with `is_lockstep`.
   Replay(std::string_view journal, Rank ranks, const JournalHeader& header = {}, bool is_lockstep = false);
 
   /// For each rank, 1 if it contributed to the round and 0 if not. Empty if the journal does not contain the
@@ -82,7 +94,9 @@ class Replay {
 
  private:
   void begin(Rank ranks);
+  void add_line(const base::Json& json);
   void add_round(const base::Json& json);
+  void add_plan(const base::Json& json);
   void add_paces(const base::Json& json);
 
   /// The participants of each round; see participants().
@@ -102,7 +116,8 @@ std::string journal_line(const Round& round);
 std::string timer_journal_line(std::size_t step);
 /// `paces` has the new pace of each rank, or 0 if it has not changed.
 std::string pace_journal_line(std::uint64_t step, const std::vector<double>& paces);
-std::string plan_journal_line(std::uint64_t step, const std::string& plan);
+/// `resolved` is the plan with all its options, so that a replay does not depend on their defaults.
+std::string plan_journal_line(std::uint64_t step, const std::string& plan, const std::string& resolved = {});
 /// Formats the line of a background method. For each round that the rank has merged, `steps` has the step
 /// after which it did so. `last` is the rank's last step.
 std::string journal_line(Rank rank, const std::vector<std::uint64_t>& steps, std::uint64_t last);

@@ -5,7 +5,6 @@
 
 #include "collectives/choice.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "data/text.hpp"
 #include "train/agreement.hpp"
 #include "train/conflicts.hpp"
 #include "train/layouts/placement.hpp"
@@ -30,10 +29,15 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
       environment_(environment),
       output_(collectives::log_of(world)) {
   const MemoryCheck memory = MemoryCheck::of(world_);
-  agreed(world_, [&] {
+  const auto check_options = [&] {
     order_of(options_);  // checks it
     require_combinable(options_, world_.size());
-  });
+  };
+  agreed(world_, check_options);
+  if (!options_.replay.empty()) {
+    replay_ = load_replay(world_, options_, first_step);
+    agreed(world_, check_options);
+  }
   std::optional<NodeData> loaded = load_once_per_node(world_, options_, memory);
   agreed(world_, [&] { create_replica(memory, std::move(loaded)); });
   require_same_data(world_, options_.data, replica_->data());
@@ -104,21 +108,19 @@ bool Setup::checkpoints_end_rounds() const {
 }
 
 Journal Setup::read_journal(std::size_t step) {
-  Journal journal{.header = journal_header(replica_->options(), replica_->data().identity(), step)};
+  Journal journal{.header =
+                      journal_header(replica_->options(), replica_->data().identity(), step, world_.size())};
   journal.header.order = synchronizer::describe_order(world_, order_of(options_),
                                                       methods::may_compress(phases_, options_.codec));
   if (!checkpoints_end_rounds())
     std::erase_if(journal.header.options,
                   [](const auto& option) { return option.first == "--checkpoint-interval"; });
   if (options_.replay.empty()) return journal;
+  journal.text = std::move(replay_);
   agreed(world_, [&] {
-    if (world_.rank() == 0) journal.text = data::read_file(options_.replay);
-  });
-  journal.text = broadcast_string(world_, std::move(journal.text));
-  agreed(world_, [&] {
-    journal.replay =
-        std::make_shared<synchronizer::Replay>(journal.text, world_.size(), journal.header,
-                                               std::ranges::all_of(phases_, &methods::Phase::is_lockstep));
+    journal.replay = std::make_shared<synchronizer::Replay>(
+        journal.text, world_.size(), required_header(journal.header, journal.text),
+        std::ranges::all_of(phases_, &methods::Phase::is_lockstep));
   });
   return journal;
 }
@@ -167,16 +169,6 @@ bool Setup::adapt_layout(std::size_t step, double step_seconds, const std::funct
   placement_ = std::move(next);
   context_->placement = placement_.get();
   return true;
-}
-
-synchronizer::JournalHeader journal_header(const TrainOptions& options, const std::string& data,
-                                           std::size_t step) {
-  synchronizer::JournalHeader header{.step = step, .options = values_of(options, Agreement::replay)};
-  header.options.emplace_back("data", data);
-  // The Synchronizer looks for its own entries when it replays this journal.
-  for (auto& option : synchronizer::journal_header(step, options.sync, options.codec).options)
-    header.options.push_back(std::move(option));
-  return header;
 }
 
 }  // namespace tutti::train

@@ -10,7 +10,7 @@
 #include "base/non_copyable.hpp"
 #include "methods/policies/policy.hpp"
 #include "parallel/placement.hpp"
-#include "synchronizer/replay.hpp"
+#include "train/journal.hpp"
 #include "train/layouts/layout_selector.hpp"
 #include "train/options.hpp"
 #include "train/output/run_output.hpp"
@@ -19,18 +19,6 @@
 #include "train/trainer.hpp"
 
 namespace tutti::train {
-
-/// The header of this run's journal, and the journal that --replay has read.
-struct Journal {
-  synchronizer::JournalHeader header;
-  std::string text = {};                                    ///< empty without --replay
-  std::shared_ptr<const synchronizer::Replay> replay = {};  ///< null without it
-};
-
-/// Describes a run with these options that starts after `step` steps. `data` identifies the content of the
-/// data; see data::Split::identity().
-synchronizer::JournalHeader journal_header(const TrainOptions& options, const std::string& data,
-                                           std::size_t step);
 
 /// Everything that exists before the first step: checked options, data, the model in its place, and the
 /// output.
@@ -69,8 +57,7 @@ class Setup : private base::NonCopyable {
   /// The largest footprint of all phases.
   methods::Footprint footprint() const;
 
-  /// Reads the journal of --replay for a run that begins after `step` steps. It may be in the output folder,
-  /// so call this before that is opened. Collective.
+  /// Checks the journal of --replay against a run that begins after `step` steps. Call it once. Collective.
   Journal read_journal(std::size_t step);
 
   /// The start message. `continuing` comes from Checkpointer::describe().
@@ -90,7 +77,9 @@ class Setup : private base::NonCopyable {
   bool checkpoints_end_rounds() const;
 
   Communicator& world_;
-  const TrainOptions options_;
+  TrainOptions options_;
+  std::string
+      replay_;  ///< the journal of --replay; it is read before the output, which may replace it, is opened
   const TrainerEnvironment& environment_;
   RunOutput output_;
   std::unique_ptr<parallel::Placement> placement_;

@@ -430,7 +430,8 @@ class PlanningStepper final : public Stepper {
     stepper_->restore(method);
     if (!plan_.is_local && !residuals.empty()) gradient_reducer()->restore_local(residuals);
     if (was_bsp && plan_.is_local) invalidate_uploads();
-    run_.journal(plan_journal_line(run_.step, plan));
+    run_.journal(
+        plan_journal_line(run_.step, plan, Setting::from_text(plan).resolved(run_.world.size()).text()));
     run_.inform_user("auto", fmt::format("from step {} on, the method is {} ({})", run_.step, plan, reason));
   }
 

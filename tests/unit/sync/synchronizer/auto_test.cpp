@@ -190,6 +190,14 @@ TEST_CASE("with pace=auto, a slow rank costs the others no time, and the run can
   require_same_replay(scenario, outcome);
 }
 
+TEST_CASE("a replay takes the options that its program omits from the journal") {
+  Scenario scenario{.options = {.method = "local:period=16:delay=3:pace=auto+int8:block=64"},
+                    .step_seconds = with_straggler};
+  const Outcome outcome = simulate(scenario);
+  scenario.options.method = "local:pace=auto+int8";
+  require_same_replay(scenario, outcome);
+}
+
 TEST_CASE("pace=auto follows a rank that slows down and recovers, also if another runs out of data") {
   const Scenario scenario{.options = {.method = "local:period=8:delay=2:pace=auto"},
                           .step_seconds =

@@ -87,5 +87,17 @@ TEST_CASE("in a journal of several runs, the one with the same first step and op
   CHECK_THROWS_WITH(Replay(journal, 1, header(0, "backup")),
                     ContainsSubstring("method 'async'") && ContainsSubstring("'backup'"));
   CHECK_THROWS_WITH(Replay("{\"event\":\"begin\",\"step\":0,\"format\":9}\n", 1),
-                    ContainsSubstring("it has format 9, but this version of tutti reads format 5 only"));
+                    ContainsSubstring("newer release") && ContainsSubstring("version 9"));
+}
+
+TEST_CASE("a recorded plan keeps the defaults of the release that has recorded it") {
+  const JournalHeader header = journal_header(0, "auto", "");
+  const std::string plan = "local:period=4+int8";
+  const auto replayed_plan = [&](const std::string& resolved) {
+    const std::string journal = journal_line(header) + "\n" + plan_journal_line(0, plan, resolved) + "\n";
+    return Replay(journal, 2, header, true).plan(0).value();
+  };
+  CHECK(replayed_plan(Setting::from_text(plan).resolved(2).text()) == plan);
+  const std::string with_other_defaults = "local:period=4:delay=1+int8:block=64";
+  CHECK(replayed_plan(Setting::from_text(with_other_defaults).resolved(2).text()) == with_other_defaults);
 }

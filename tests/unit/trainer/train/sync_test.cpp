@@ -171,7 +171,7 @@ namespace {
 
 /// Returns a journal in which two ranks contribute gradients alternately, each for the latest parameters.
 std::string taking_turns(const TrainOptions& options, std::uint64_t rounds, std::size_t step = 0) {
-  std::string journal = journal_line(journal_header(options, data::load({}).identity(), step)) + "\n";
+  std::string journal = journal_line(journal_header(options, data::load({}).identity(), step, 2)) + "\n";
   for (std::uint64_t number = 1; number <= rounds; ++number) {
     const std::size_t participant = (number - 1) % 2;
     synchronizer::Round round{
@@ -214,7 +214,7 @@ TEST_CASE("a rank that has all samples of a short batch contributes its whole gr
   TrainOptions options = alone;
   options.sync = "async:merge=mean";
   options.steps = 5;
-  std::string journal = journal_line(journal_header(options, data::load({}).identity(), 0)) + "\n";
+  std::string journal = journal_line(journal_header(options, data::load({}).identity(), 0, 2)) + "\n";
   for (std::uint64_t number = 1; number <= 10; ++number) {
     synchronizer::Round round{
         .number = number, .participants = {0, 1}, .reports = std::vector<synchronizer::RankReport>(2)};
