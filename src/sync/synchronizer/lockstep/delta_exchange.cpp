@@ -418,6 +418,11 @@ void DeltaExchange::adapt_pace(const Flight& flight) {
   if (run_.replay) {
     run_.statistics.pace =
         run_.replay->pace(flight.sent_at, run_.world.rank()).value_or(run_.statistics.pace);
+    // The journal of a replay may replace the recorded one, so it must be complete too.
+    std::vector<double> recorded;
+    for (Rank rank = 0; rank < run_.world.size(); ++rank)
+      recorded.push_back(run_.replay->pace(flight.sent_at, rank).value_or(0));
+    if (std::ranges::max(recorded) > 0) run_.journal(pace_journal_line(flight.sent_at, recorded));
     return;
   }
   std::vector<double> seconds;

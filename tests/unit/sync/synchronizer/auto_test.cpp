@@ -145,6 +145,7 @@ void require_same_replay(Scenario scenario, const Outcome& recorded) {
   const Outcome replayed = simulate(scenario);
   CHECK(replayed.updates == recorded.updates);
   CHECK(replayed.plans == recorded.plans);
+  CHECK(replayed.journal == recorded.journal);
   CHECK((replayed.models == recorded.models));
 }
 
