@@ -379,14 +379,14 @@ def test_other_experiments_and_damaged_files_are_refused():
     assert_refused("now:         # command: true", *FAKE, *SMALL, "--kinds", "command-weak", "--", "true")
     run(*FAKE, *SMALL, env={"TUTTI_BUILD": "/another/folder"})
     for content, text in [
-        (whole.replace("p1_us", "other_us"), "scaling.csv:11: the header lacks p1_us"),
-        (whole + "bench,ring,1,3,vm\n", "scaling.csv:22: 5 columns where 17 are expected"),
-        (whole.replace(",1000,", ",,"), "scaling.csv:12: unexpected value: time_us is"),
+        (whole.replace("p1_us", "other_us"), "scaling.csv:12: the header lacks p1_us"),
+        (whole + "bench,ring,1,3,vm\n", "scaling.csv:23: 5 columns where 17 are expected"),
+        (whole.replace(",1000,", ",,"), "scaling.csv:13: unexpected value: time_us is"),
         (
-            whole + whole.splitlines()[11] + "\n",
-            "scaling.csv:22: unexpected value: a second row of bench selected",
+            whole + whole.splitlines()[12] + "\n",
+            "scaling.csv:23: unexpected value: a second row of bench selected",
         ),
-        (whole[:-2], "scaling.csv:21: "),
+        (whole[:-2], "scaling.csv:22: "),
     ]:
         Path("scaling.csv").write_text(content)
         assert_refused(text, *FAKE, *SMALL)
