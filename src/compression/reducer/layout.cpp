@@ -1,6 +1,7 @@
 #include "reducer/layout.hpp"
 
 #include <algorithm>
+#include <functional>
 #include <iterator>
 #include <utility>
 
@@ -22,9 +23,14 @@ std::size_t elements_of(std::span<const ParameterSlice> runs) {
 /// Groups whole parameters into chunks of at most `target_elements`. A longer parameter is alone.
 std::vector<Runs> group_parameters(std::span<const ParameterSlice> bucket, std::size_t target_elements) {
   std::vector<Runs> chunks;
+  std::size_t in_chunk = 0;
   for (const ParameterSlice& run : bucket) {
-    if (chunks.empty() || elements_of(chunks.back()) + run.count > target_elements) chunks.emplace_back();
+    if (chunks.empty() || in_chunk + run.count > target_elements) {
+      chunks.emplace_back();
+      in_chunk = 0;
+    }
     chunks.back().push_back(run);
+    in_chunk += run.count;
   }
   return chunks;
 }
@@ -87,12 +93,19 @@ void align_buckets(Layout& layout) {
   }
 }
 
+base::Range parameters_in(const Layout& layout, std::size_t bucket) {
+  const auto after = std::ranges::upper_bound(layout.bucket_of, bucket, std::greater());
+  const auto last = static_cast<std::size_t>(after - layout.bucket_of.begin());
+  return {last - layout.buckets[bucket].parameters, last};
+}
+
 std::vector<ParameterSlice> contents_of(const Layout& layout, std::size_t bucket,
                                         std::span<const Reducer::Parameter> parameters) {
   std::vector<ParameterSlice> runs;
-  for (std::size_t i = 0; i < parameters.size(); ++i) {
+  const base::Range members = parameters_in(layout, bucket);
+  for (std::size_t i = members.first; i < members.last; ++i) {
     const Reducer::Parameter& parameter = parameters[i];
-    if (layout.bucket_of[i] == bucket && parameter.count > 0 && !parameter.sparse)
+    if (parameter.count > 0 && !parameter.sparse)
       runs.push_back({.parameter = static_cast<std::uint32_t>(i),
                       .count = parameter.count,
                       .size = parameter.count,
@@ -166,12 +179,15 @@ std::vector<Chunk> Chunker::split(std::span<const ParameterSlice> bucket,
     for (Runs& runs : group_parameters(bucket, target_elements)) chunks.push_back(whole(std::move(runs)));
     return chunks;
   }
-  const std::vector<std::size_t> rails = rails_of(parameters, rails_);
+  if (rail_of_parameter_.empty()) rail_of_parameter_ = rails_of(parameters, rails_);
+  std::size_t in_chunk = 0;
   for (const ParameterSlice& run : bucket) {
-    const std::size_t rail = rails[run.parameter];
-    if (chunks.empty() || chunks.back().shares[rail].empty() ||
-        elements_of(chunks.back().runs) >= target_elements)
+    const std::size_t rail = rail_of_parameter_[run.parameter];
+    if (chunks.empty() || chunks.back().shares[rail].empty() || in_chunk >= target_elements) {
       chunks.push_back({.runs = {}, .shares = std::vector<Runs>(rails_)});
+      in_chunk = 0;
+    }
+    in_chunk += run.count;
     chunks.back().runs.push_back(run);
     chunks.back().shares[rail].push_back(run);
   }

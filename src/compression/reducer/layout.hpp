@@ -6,6 +6,7 @@
 #include <span>
 #include <vector>
 
+#include "base/range.hpp"
 #include "codecs/codec.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "transport/transport.hpp"
@@ -64,6 +65,9 @@ Layout lay_out(std::span<const std::size_t> counts, std::span<const BucketKind> 
 /// values of a parameter then go with the next bucket, which starts later in any case.
 void align_buckets(Layout& layout);
 
+/// Returns the indices of the parameters of a bucket, which are consecutive.
+base::Range parameters_in(const Layout& layout, std::size_t bucket);
+
 /// Returns the parameters of a bucket in the order of the buffer. Sparse parameters are not in the buffer.
 std::vector<compressed_allreduce::ParameterSlice> contents_of(const Layout& layout, std::size_t bucket,
                                                               std::span<const Reducer::Parameter> parameters);
@@ -99,7 +103,8 @@ class Chunker {
   std::size_t enlarge_bucket(std::size_t bytes) const;
 
   /// Returns the chunks of the next bucket. `bucket` has whole parameters of the list `parameters`, in the
-  /// order of the buffer. All ranks must pass their buckets in the same order.
+  /// order of the buffer. That list must be the same in all calls, and all ranks must pass their buckets in
+  /// the same order.
   std::vector<compressed_allreduce::Chunk> split(std::span<const compressed_allreduce::ParameterSlice> bucket,
                                                  std::span<const Reducer::Parameter> parameters);
 
@@ -114,9 +119,10 @@ class Chunker {
 
   const Codec& codec_;
   bool in_levels_;
-  Rank senders_;                       ///< the ranks of a rail, or without levels all ranks
-  std::size_t rails_;                  ///< 1 without levels
-  std::size_t elements_per_rail_ = 1;  ///< that fill a rail
+  Rank senders_;                                ///< the ranks of a rail, or without levels all ranks
+  std::size_t rails_;                           ///< 1 without levels
+  std::size_t elements_per_rail_ = 1;           ///< that fill a rail
+  std::vector<std::size_t> rail_of_parameter_;  ///< in levels, for a codec without owners
   std::size_t next_rail_ = 0;
   std::size_t shift_ = 0;  ///< see slices_of()
 };

@@ -305,9 +305,10 @@ class Reducer::Impl {
     return states_.save_local(step_);
   }
 
-  void restore_local(const State& state) {
+  void restore_local(const State& given) {
     require_between_steps("restore_local");
     require_distinct_names("restore_local");
+    const State state = reducer::upgraded(given);
     states_.require_same_parameters(state);
     base::require(
         std::cmp_equal(state.integer("ranks"), communicator_.size()),
@@ -417,9 +418,8 @@ class Reducer::Impl {
       const reducer::Bucket& place = layout_.buckets[i];
       const std::span<float> values = buffer().subspan(place.first, place.count);
       if (place.kind == reducer::BucketKind::sparse) {
-        const auto parameter = std::ranges::find(layout_.bucket_of, i) - layout_.bucket_of.begin();
-        buckets.push_back(std::make_unique<reducer::SparseBucket>(
-            settings, *gradients_[static_cast<std::size_t>(parameter)].sparse));
+        const std::size_t parameter = reducer::parameters_in(layout_, i).first;
+        buckets.push_back(std::make_unique<reducer::SparseBucket>(settings, *gradients_[parameter].sparse));
       } else if (place.kind == reducer::BucketKind::encoded && chunker) {
         buckets.push_back(std::make_unique<reducer::CompressedBucket>(
             settings, values, chunks_of(i, *chunker), *codec_, states_, step_));

@@ -1,6 +1,8 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <span>
@@ -11,6 +13,7 @@
 #include "codecs/codec.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "reducer/device_states.hpp"
+#include "reducer/saved_format.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/state.hpp"
 
@@ -20,16 +23,7 @@ namespace tutti::reducer {
 std::span<const float> residual_of(const CodecState& state);
 /// Adds `factor` times `values` to the first values.size() elements of `sum`.
 void add_scaled(std::span<float> sum, std::span<const float> values, float factor = 1);
-
-/// Returns the integers of a saved state that all ranks know: its step, its rank count and its checksum.
-State header_of(const State& saved);
-/// Whether a saved state has more than that.
-bool has_codec_entries(const State& saved);
-
-/// Converts what Reducer::save_local() has returned in another communicator, with any rank and size, into a
-/// state for restore_local() at `step` in this one. It keeps the residuals. Other
-/// state is reset, since it may have to be equal on all ranks.
-State adopt_residuals(const State& local, std::uint64_t step, const Communicator& communicator, Op op);
+std::vector<float> copy_of(std::span<const float> values);
 
 /// The parts of parameters for which a rank keeps codec state, in all buckets.
 struct Ownership {
@@ -39,7 +33,7 @@ struct Ownership {
 };
 
 /// Codec state of each parameter, such as residuals. A saved state can be restored with other buckets,
-/// another codec and another rank count.
+/// another codec and another rank count; saved_format.hpp describes its entries.
 ///
 /// If the codec of a parameter changes, the residual of the old one is added to the next 32 gradients. Adding
 /// it all at once would make one update many times larger than the others.
@@ -47,10 +41,6 @@ struct Ownership {
 /// In levels, the state of a codec belongs to a top-level group, and each rank has the part for its
 /// share. A gathered state has that of each top-level group whole, under its lowest rank, so it fits any
 /// shares.
-///
-/// Saved entries are named "rank/RANK/PLACE/KEY/PARAMETER". The place `local` has the arrays and numbers of a
-/// rank's codec, `owner` the residuals of slice owners, and `pending` old residuals that are still to be
-/// added. "spec/PARAMETER" names the codec. A local state may lack "rank/RANK/", as after State::for_rank().
 class CodecStates {
  public:
   static constexpr int residual_release_steps = 32;  ///< steps over which an old residual is added
@@ -91,8 +81,8 @@ class CodecStates {
   void require_same_parameters(const State& state) const;
   /// Collective. Throws InvalidArgument on every rank unless all pass the same state, which is complete and
   /// belongs to these parameters. Ranks other than 0 may pass only its header, as save() returns it. Returns
-  /// the whole state.
-  State agree_on(const State& state);
+  /// the whole state, in the current version of the format.
+  State agree_on(const State& given);
   /// Replaces the state by a saved one that agree_on() has accepted.
   ///
   /// If the top-level groups have changed, residuals are distributed so that none is lost: of n top-level
@@ -134,10 +124,10 @@ class CodecStates {
   /// Removes all local state but that for `share`. With `releases`, removed residuals become pending.
   void keep_only(std::span<const compressed_allreduce::ParameterSlice> share, bool releases);
   std::size_t find(std::string_view parameter) const;
-  /// Returns the value of the entry "checksum".
-  std::uint64_t checksum_of(const State& state) const;
-  /// Restores the parts of a saved residual that lie in the slices `owned_slices`.
-  void restore_owner_residual(std::size_t parameter, std::vector<float> values,
+  /// Returns the names and shapes of the parameters, which the checksum covers.
+  std::string describe_parameters() const;
+  /// Restores the parts of a saved residual that lie in `owned_slices`, which are slices of this parameter.
+  void restore_owner_residual(Slot& slot, std::vector<float> values,
                               std::span<const compressed_allreduce::ParameterSlice> owned_slices,
                               bool is_local);
   /// Adds a saved array, times a factor, to the local state.
@@ -147,6 +137,7 @@ class CodecStates {
   Op op_;
   bool in_levels_;
   std::vector<Slot> slots_;
+  std::map<std::string, std::size_t, std::less<>> index_of_name_;
   std::vector<compressed_allreduce::ParameterCodecState*> pointers_;
   std::optional<DeviceStates> on_device_;  ///< empty if gradients are in host memory
 };
