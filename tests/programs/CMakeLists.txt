@@ -16,3 +16,7 @@ if(TUTTI_MPI_FLAVOUR)
   target_link_libraries(mpi_faults PRIVATE MPI::MPI_CXX tutti_reducer)
   target_link_libraries(mpi_progress PRIVATE tutti_reducer)
 endif()
+
+add_executable(many_tensors many_tensors.cpp)
+target_link_libraries(many_tensors PRIVATE tutti tutti_warnings)
+tutti_for_long_tests(many_tensors)

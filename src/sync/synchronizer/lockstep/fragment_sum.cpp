@@ -169,13 +169,15 @@ void FragmentSum::cut_into_pieces() {
       std::ranges::copy(chunk.shares[topology.first_share(run_.world.rank(), topology.inner.size())],
                         std::back_inserter(own_share));
   }
+  const auto is_in_own_share = [&](std::size_t element) {
+    const auto part = std::ranges::upper_bound(
+        own_share, element, {}, [](const ParameterSlice& each) { return each.at + each.count; });
+    return part != own_share.end() && part->at <= element;
+  };
   const auto add_piece = [&](const ParameterSlice& run) {
-    const auto contains_run = [&](const ParameterSlice& part) {
-      return part.at <= run.at && run.at < part.at + part.count;
-    };
     pieces_.push_back({.range = {run.at, run.at + run.count},
                        .rows = run.rows,
-                       .is_encoded = !is_in_levels_ || std::ranges::any_of(own_share, contains_run),
+                       .is_encoded = !is_in_levels_ || is_in_own_share(run.at),
                        .state = compressed_allreduce::ParameterCodecState(run.count)});
   };
   if (codec_->aggregation() != Aggregation::by_owner) {

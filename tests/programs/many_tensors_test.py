@@ -1,0 +1,27 @@
+"""Tests that saving and restoring a model take work in proportion to its number of tensors.
+
+It counts instructions, which unlike time do not depend on the load of the machine.
+"""
+
+import re
+
+import pytest
+from programs import BUILD, CONFIG, run
+
+
+def instructions(setting, tensors, uncompressed):
+    output = run(
+        *("valgrind", "--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null", "--log-fd=1"),
+        *(BUILD / "tests/programs/many_tensors", setting, tensors, uncompressed, f"run-{tensors}"),
+    )
+    return int(re.search(r"I\s+refs:\s+([\d,]+)", output)[1].replace(",", ""))
+
+
+@pytest.mark.long("growth")
+@pytest.mark.skipif("AVX3" in CONFIG.simd_only, reason="Valgrind has no AVX-512; use the preset ci")
+@pytest.mark.parametrize("uncompressed", [2, 10**6], ids=["many buckets", "few buckets"])
+@pytest.mark.parametrize("codec", ["int4", "topk", "powersgd"])  # one for each kind of aggregation
+@pytest.mark.parametrize("method", ["bsp", "local:period=2"])
+def test_twice_as_many_tensors_take_twice_the_work(method, codec, uncompressed):
+    few, many = (instructions(f"{method}+{codec}", tensors, uncompressed) for tensors in (2000, 4000))
+    assert many < 2.15 * few  # a lookup by name takes logarithmic work
