@@ -17,6 +17,7 @@
 #include "reducer/buckets.hpp"
 #include "reducer/gradient_buffer.hpp"
 #include "reducer/participation.hpp"
+#include "reducer/saved_format.hpp"
 #include "tutti/shards.hpp"
 
 namespace tutti {

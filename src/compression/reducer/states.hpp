@@ -13,7 +13,6 @@
 #include "codecs/codec.hpp"
 #include "compressed_allreduce/compressed_allreduce.hpp"
 #include "reducer/device_states.hpp"
-#include "reducer/saved_format.hpp"
 #include "tutti/reducer.hpp"
 #include "tutti/state.hpp"
 

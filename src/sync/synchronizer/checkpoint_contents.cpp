@@ -15,6 +15,7 @@
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/hand_over.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/state_format.hpp"
 
@@ -95,20 +96,37 @@ void require_same_tensors(const State& found, const Run& run) {
   }
 }
 
+const State::Array& array_in(const State& found, const NamedTensor& tensor) {
+  const auto entry = found.entries().find(tensor.name);
+  const auto* const array =
+      entry != found.entries().end() ? std::get_if<State::Array>(&entry->second) : nullptr;
+  base::require(array != nullptr && array->count() == tensor.entry.tensor.count &&
+                    (array->type == DType::f32 || is_half(array->type)),
+                "the checkpoint has no array '{}' of {} floating-point values", tensor.name,
+                tensor.entry.tensor.count);
+  return *array;
+}
+
+/// Returns the parameters in a checkpoint as one array.
+std::vector<float> parameters_in(const State& found, const Run& run) {
+  std::vector<float> values(run.parameters.size());
+  for (const NamedTensor& each : tensors_of(run)) {
+    if (&each.group != &run.parameters) break;
+    const State::Array& array = array_in(found, each);
+    float* const to = values.data() + each.entry.first;
+    if (array.type == DType::f32)
+      std::ranges::copy(found.array<float>(each.name), to);
+    else
+      workspace::host().convert({to}, {array.data.get(), array.type}, array.count());
+  }
+  return values;
+}
+
 /// Writes the tensors of a checkpoint to the program, after checking that none is missing.
 void load_tensors(const State& found, const Run& run) {
   const std::vector<NamedTensor> tensors = tensors_of(run);
   std::vector<const State::Array*> arrays;
-  for (const NamedTensor& each : tensors) {
-    const auto entry = found.entries().find(each.name);
-    const auto* const array =
-        entry != found.entries().end() ? std::get_if<State::Array>(&entry->second) : nullptr;
-    base::require(array != nullptr && array->count() == each.entry.tensor.count &&
-                      (array->type == DType::f32 || is_half(array->type)),
-                  "the checkpoint has no array '{}' of {} floating-point values", each.name,
-                  each.entry.tensor.count);
-    arrays.push_back(array);
-  }
+  for (const NamedTensor& each : tensors) arrays.push_back(&array_in(found, each));
   for (std::size_t i = 0; i < tensors.size(); ++i)
     tensors[i].group.write_as(tensors[i].entry.range(), {arrays[i]->data.get(), arrays[i]->type},
                               workspace::host());
@@ -158,6 +176,22 @@ void warn_of_lost_program_states(const State& checkpoint, const CheckpointJob& j
       "selects the data, as a random number generator does, derive it from the step and the rank instead");
 }
 
+/// Returns the result of hand_over() for the ranks of a checkpoint.
+State unsent_in(const State& checkpoint, const Run& run) {
+  const State common = checkpoint.common();
+  const auto seen_by = [&](Rank rank) {
+    State state = common;
+    state.add("", checkpoint.part(State::prefix_of(rank)));
+    return state;
+  };
+  SavedJob job{
+      .read_model =
+          [&](std::optional<Rank> rank) { return parameters_in(rank ? seen_by(*rank) : common, run); },
+      .op = run.options.reducer.op};
+  for (const Rank rank : checkpoint.owners()) job.ranks.push_back(seen_by(rank).part(sync_prefix));
+  return hand_over(job);
+}
+
 /// Removes or replaces the per-rank entries if they were saved with another setting or number of ranks.
 /// Returns a remark to append to the log message.
 std::string adapt_to_job(State& checkpoint, const CheckpointJob& job) {
@@ -173,7 +207,10 @@ std::string adapt_to_job(State& checkpoint, const CheckpointJob& job) {
   warn_of_lost_program_states(checkpoint, job);
   const std::string first_prefix = State::prefix_of(0);
   const State first = checkpoint.part(first_prefix);
+  // Each worker of an elastic run resumes on its own, so each would add the same residuals.
+  const State unsent = job.run.elastic ? State() : unsent_in(checkpoint, job.run);
   checkpoint = checkpoint.common();
+  checkpoint.add(sync_prefix, unsent);
   checkpoint.add(program_prefix, first.part(program_prefix));
   if (has_same_setting && job.run.elastic) {  // only the first rank of a site takes part in the run
     checkpoint.add(first_prefix + std::string(sync_prefix), first.part(sync_prefix));

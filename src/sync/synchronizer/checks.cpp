@@ -15,7 +15,7 @@
 #include "codecs/codec.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/state.hpp"
-#include "reducer/states.hpp"
+#include "reducer/saved_format.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/state_format.hpp"
 #include "tutti/catalog.hpp"

@@ -12,8 +12,10 @@
 #include "collectives/communicator/internal.hpp"
 #include "collectives/communicator/state.hpp"
 #include "compressed_allreduce/device.hpp"
+#include "reducer/saved_format.hpp"
 #include "reducer/states.hpp"
 #include "synchronizer/checks.hpp"
+#include "synchronizer/hand_over.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/state_format.hpp"
@@ -418,7 +420,7 @@ void Driver::load(const State& saved, const Setting& setting) {
     }
     run_.replicas = state.integer("ranks_differ") != 0 ? Replicas::parameters_differ : Replicas::identical;
     run_.has_codec_state = !run_.options.reducer.codec.empty() || !gathered.empty() || !local.empty();
-    const State method = state.part(method_prefix);
+    const State method = take_over(run_, methods::phase_at(phases_, run_.step), state);
     run_.version = method.find_integer(version_name).value_or(run_.step);
     create_stepper(!method.contains(phase_has_begun));
     stepper_->restore(method);
@@ -428,7 +430,16 @@ void Driver::load(const State& saved, const Setting& setting) {
 
 void Driver::restore_codec(const State& gathered, const State& local) {
   Reducer* const reducer = stepper_->gradient_reducer();
-  if (reducer == nullptr) return;
+  if (reducer == nullptr) {
+    // At the start of a phase, an uninterrupted run would not keep the residuals either.
+    if (reducer::has_codec_entries(gathered) && run_.step != phase_->first_step && run_.world.rank() == 0)
+      collectives::log_of(run_.world)(
+          base::Level::warning,
+          "the saved state has gradients that its codec has not sent yet, which the "
+          "method '{}' cannot use; to keep them, first resume with bsp and without a codec for {} steps",
+          run_.options.method, reducer::CodecStates::residual_release_steps);
+    return;
+  }
   if (!gathered.empty()) {
     reducer->restore(gathered);
   } else if (run_.elastic && run_.has_codec_state) {

@@ -138,6 +138,11 @@ std::size_t fragment_after(const methods::LockstepPolicy& policy, std::uint64_t 
 
 }  // namespace
 
+base::Range range_of_fragment(const Tensors& parameters, std::size_t fragment, std::size_t fragments) {
+  return {start_of_fragment(parameters, fragment, fragments),
+          start_of_fragment(parameters, fragment + 1, fragments)};
+}
+
 std::uint64_t last_scheduled(const methods::LockstepPolicy& policy, std::size_t fragment,
                              std::uint64_t step) {
   for (; step > 0; --step) {
@@ -161,8 +166,7 @@ DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, Divergen
   if (policy.second_moment_interval > 0) moments_.emplace(run, fragments, policy.schedule.delay > 0);
   std::size_t largest = 0;
   for (std::size_t i = 0; i < fragments; ++i) {
-    const base::Range range{start_of_fragment(run.parameters, i, fragments),
-                            start_of_fragment(run.parameters, i + 1, fragments)};
+    const base::Range range = range_of_fragment(run.parameters, i, fragments);
     fragments_.push_back({.range = range,
                           .sum = std::make_unique<FragmentSum>(run, range, codec_.get(),
                                                                base::mix(run.options.reducer.seed + i),

@@ -23,6 +23,9 @@ inline constexpr const char* pace_name = "pace";
 /// The key under which a saved state has the step time of the fastest rank.
 inline constexpr const char* fastest_seconds_name = "fastest_seconds";
 
+/// Returns the elements of one of `fragments` fragments.
+base::Range range_of_fragment(const Tensors& parameters, std::size_t fragment, std::size_t fragments);
+
 /// Returns the latest step, up to `step`, after which the policy schedules an exchange of `fragment`, or 0 if
 /// there is none. A state from a non-elastic job or from another plan does not record that step. An elastic
 /// run needs it to know which steps the global model lacks, because a newcomer has missed those steps.

@@ -446,4 +446,21 @@ void FragmentSum::restore(const State& codecs, float weight, bool is_same_run) {
   }
 }
 
+void FragmentSum::add_residuals(const State& codecs, float factor, std::span<float> sum) {
+  for (const auto& [name, value] : codecs.entries()) {
+    const Label label(name);
+    if (label.key != residual_name) continue;
+    const std::span<const float> values = codecs.array<float>(name);
+    base::require(label.first <= sum.size() && values.size() <= sum.size() - label.first,
+                  "the saved residual '{}' extends beyond the {} parameters", name, sum.size());
+    add_scaled(sum.subspan(label.first), values, factor);
+  }
+}
+
+State FragmentSum::as_leftover(std::vector<float> values) {
+  State codecs;
+  codecs.set_array(fmt::format("leftover 0/0/{}", residual_name), std::move(values));
+  return codecs;
+}
+
 }  // namespace tutti::synchronizer

@@ -86,6 +86,11 @@ class FragmentSum : private base::NonCopyable {
   /// `is_same_run` is true and the piece still exists.
   void restore(const State& codecs, float weight, bool is_same_run);
 
+  /// Adds `factor` times all residuals in a result of save() to `sum`, which covers all parameters.
+  static void add_residuals(const State& codecs, float factor, std::span<float> sum);
+  /// Returns a state whose `values`, which cover all parameters, restore() adds to the next exchanges.
+  static State as_leftover(std::vector<float> values);
+
  private:
   struct Piece {
     base::Range range;  ///< within the fragment

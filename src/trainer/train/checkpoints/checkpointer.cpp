@@ -7,6 +7,7 @@
 #include "base/host.hpp"
 #include "codecs/codec.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
+#include "synchronizer/hand_over.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/run_state.hpp"
@@ -15,6 +16,24 @@
 #include "train/layouts/placement.hpp"
 
 namespace tutti::train {
+namespace {
+
+/// Returns the result of synchronizer::hand_over() for the ranks of a checkpoint. The residuals of gradients
+/// need none, since the checkpoint has them as a gathered state.
+State unsent_in(const State& found) {
+  const auto read_model = [&](std::optional<Rank> rank) {
+    const State seen = rank ? found.for_rank(*rank) : found.common();
+    const std::span<const float> parameters = seen.array<float>("parameters");
+    return std::vector(parameters.begin(), parameters.end());
+  };
+  synchronizer::SavedJob job{.read_model = read_model, .op = Op::sum};
+  // A single rank saves its state as common entries.
+  for (const Rank rank : found.contains("replicas") ? found.owners() : std::vector<Rank>{0})
+    job.ranks.emplace_back(found.for_rank(rank)).erase(synchronizer::codec_prefix);
+  return synchronizer::hand_over(job);
+}
+
+}  // namespace
 
 /// A checkpoint of the current state in host memory. It borrows the model's arrays, so a later
 /// ModelExecutor::save() brings it up to date.
@@ -61,15 +80,27 @@ StepperStart Checkpointer::load(const Resumed& resumed) {
   agreed(setup_.world(), [&] { setup_.replica().executor().load(ModelExecutor::Arrays::all); });
   const State& found = resumed.checkpoint;
   State method = found.part("method/");
-  if (!keeps_method(setup_.options(), found, setup_.world().size())) {
+  const bool has_other_method = !keeps_method(setup_.options(), found, setup_.world().size());
+  if (has_other_method) {
     // A single rank saves these as common state, but other options divide the model in another way.
     method.erase(synchronizer::fragments_prefix);
     method.erase(synchronizer::method_codecs_prefix);
+  }
+  const bool has_same_ranks =
+      std::cmp_equal(found.find_integer("replicas").value_or(1), setup_.world().size());
+  State unsent;
+  // Each worker of an elastic run resumes on its own, so each would add the same residuals.
+  if ((has_other_method || !has_same_ranks) && !setup_.options().elastic) {
+    agreed(setup_.world(), [&] {
+      if (setup_.world().rank() == resumed.source) unsent = unsent_in(found);
+    });
+    unsent = collectives::broadcast_state(setup_.world(), unsent, resumed.source);
   }
   return {.step = found.integer("step"),
           .updates = found.find_integer("updates").value_or(0),
           .codec_state = found.part("codec/"),
           .method_state = collectives::broadcast_state(setup_.world(), method, resumed.source),
+          .unsent = std::move(unsent),
           .setting = setting_in(found).text(),
           .run_id = found.find_integer(synchronizer::run_id_name).value_or(0)};
 }

@@ -4,7 +4,7 @@
 #include <vector>
 
 #include "parallel/gradient_sums.hpp"
-#include "reducer/states.hpp"
+#include "reducer/saved_format.hpp"
 #include "simd/simd.hpp"
 #include "train/agreement.hpp"
 #include "train/steppers/stepper.hpp"

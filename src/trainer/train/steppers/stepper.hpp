@@ -99,10 +99,11 @@ struct ElasticClient {
 
 /// A stepper's initial state, identical on all ranks.
 struct StepperStart {
-  std::size_t step = 0;      ///< number of completed steps
-  std::size_t updates = 0;   ///< optimizer steps, if there were more than `step`
-  State codec_state = {};    ///< of the checkpoint
-  State method_state = {};   ///< the common state of the method
+  std::size_t step = 0;     ///< number of completed steps
+  std::size_t updates = 0;  ///< optimizer steps, if there were more than `step`
+  State codec_state = {};   ///< of the checkpoint
+  State method_state = {};  ///< the common state of the method
+  State unsent = {};  ///< the result of synchronizer::hand_over(), if another job has saved the checkpoint
   std::string replay = {};   ///< the journal of --replay
   std::string setting = {};  ///< the method and the codec of the checkpoint
   std::uint64_t run_id = 0;  ///< of the checkpoint of an elastic run

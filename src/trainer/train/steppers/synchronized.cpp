@@ -5,7 +5,7 @@
 #include <utility>
 #include <vector>
 
-#include "reducer/states.hpp"
+#include "reducer/saved_format.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/state_format.hpp"
 #include "train/checkpoints/checkpoint.hpp"
@@ -69,6 +69,7 @@ class SynchronizedStepper final : public TrainingStepper {
     start_.set_integer("updates", std::max(start.updates, start.step));
     start_.add(method_prefix, start.method_state);
     start_.add(synchronizer::gathered_codec_prefix, start.codec_state);
+    start_.add("", start.unsent);
   }
 
   void start(const State* own) override {

@@ -1,0 +1,216 @@
+// Tests that what a codec has not sent yet reaches the model after resume() in another job. The gradients are
+// known and end before the checkpoint, so the model must finally have moved by exactly their sum.
+#include <algorithm>
+#include <chrono>
+#include <limits>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "base/random.hpp"
+#include "support/amount.hpp"
+#include "support/catch.hpp"
+#include "support/difference.hpp"
+#include "support/folder.hpp"
+#include "support/local.hpp"
+#include "support/skip.hpp"
+#include "tutti/synchronizer.hpp"
+
+namespace tutti {
+namespace {
+
+using Values = std::vector<float>;
+
+constexpr std::size_t matrix_size = 384;
+constexpr std::size_t bias_size = 21;
+constexpr std::size_t model_size = 1000;
+constexpr std::uint64_t steps_with_gradient = 10;
+constexpr float rate = 0.1F;
+
+float gradient_of(Rank rank, std::size_t element) {
+  const std::uint64_t bits = base::mix(static_cast<std::uint64_t>(rank) * model_size + element);
+  return -0.5F - static_cast<float>(bits % 1000) / 1000;
+}
+
+struct Job {
+  std::string setting;
+  std::vector<std::int32_t> nodes;  ///< of each rank
+  std::uint64_t until = 0;
+  Op op = Op::average;
+  std::string plan = {};  ///< with which `auto` begins
+  float fault = 0;        ///< added to the last replica after step 10
+};
+
+std::vector<std::int32_t> one_node(std::size_t ranks) {
+  return std::vector<std::int32_t>(ranks);
+}
+
+/// Runs the jobs one after another, each from the checkpoint of the previous one. Returns the final model.
+Values train(const std::vector<Job>& jobs) {
+  const Folder folder;
+  Values result;
+  for (const Job& job : jobs) {
+    run_local(static_cast<Rank>(job.nodes.size()), {.nodes = job.nodes}, [&](Communicator& world) {
+      Values w(model_size);
+      Values g(model_size);
+      const auto tensor = [&](const char* name, std::size_t first, std::size_t count) {
+        return Synchronizer::Tensor{.name = name,
+                                    .values = std::span(w).subspan(first, count),
+                                    .gradient = std::span(g).subspan(first, count)};
+      };
+      std::vector tensors{tensor("matrix", 0, matrix_size), tensor("bias", matrix_size, bias_size),
+                          tensor("tail", matrix_size + bias_size, model_size - matrix_size - bias_size)};
+      tensors[0].rows = 16;
+      tensors[1].compress = false;
+      Synchronizer sync(world, tensors, {.method = job.setting, .reducer = {.op = job.op}});
+      if (!job.plan.empty()) {
+        State start = sync.save().common();
+        start.set("method/plan", job.plan);
+        sync.restore(start);
+      }
+      sync.resume(folder.path());
+      const float share = job.op == Op::sum ? 1 / static_cast<float>(world.size()) : 1;
+      while (const auto step = sync.begin(job.until)) {
+        for (std::size_t i = 0; i < model_size; ++i)
+          g[i] = step->step < steps_with_gradient ? share * gradient_of(world.rank(), i) : 0;
+        if (step->step == steps_with_gradient && world.rank() == world.size() - 1) w[0] += job.fault;
+        // With such slow steps, auto never chooses a plan with an outer momentum.
+        if (job.setting == "auto") std::this_thread::sleep_for(std::chrono::seconds(1));
+        if (!sync.reduce()) continue;
+        for (std::size_t i = 0; i < model_size; ++i) w[i] -= rate * g[i];
+      }
+      if (&job != &jobs.back()) sync.checkpoint(folder.path());
+      sync.finish();
+      if (world.rank() == 0) result = w;
+    });
+  }
+  return result;
+}
+
+/// Returns where the gradients of so many ranks take the model. Each element is about 1.
+Values whole_way(std::size_t ranks) {
+  Values way(model_size);
+  for (std::size_t i = 0; i < model_size; ++i) {
+    for (std::size_t rank = 0; rank < ranks; ++rank)
+      way[i] -=
+          rate * steps_with_gradient * gradient_of(static_cast<Rank>(rank), i) / static_cast<float>(ranks);
+  }
+  return way;
+}
+
+void check_arrival(const std::vector<Job>& jobs, float tolerance = 2e-4F) {
+  std::string description;
+  for (const Job& job : jobs)
+    description += job.setting + " on " + Catch::Detail::stringify(job.nodes) + " until " +
+                   std::to_string(job.until) + "; ";
+  INFO(description);
+  CHECK(largest_difference(train(jobs), whole_way(jobs.front().nodes.size())) < tolerance);
+}
+
+const std::vector<std::string> codecs_with_feedback{"topk:density=0.1",
+                                                    "int4",
+                                                    "onebit",
+                                                    "blocktopk:density=0.125",
+                                                    "powersgd:warmup=0:rank=2",
+                                                    "dgc:density=0.1:momentum=0",
+                                                    "redsync:density=0.1:small=0",
+                                                    "randomk:density=0.2"};
+
+/// The nodes of the ranks that save, and of those that resume.
+using Move = std::pair<std::vector<std::int32_t>, std::vector<std::int32_t>>;
+const std::vector<Move> moves{{one_node(4), one_node(3)},
+                              {one_node(1), one_node(2)},
+                              {{0, 0, 1, 1}, {0, 0, 1}},
+                              {one_node(2), {0, 0, 1, 1, 2}},
+                              {{0, 0, 1, 1, 2, 2}, one_node(1)}};
+
+constexpr std::uint64_t last_step = 300;
+const std::string plain_local = "local:period=4:outer-momentum=0";
+
+}  // namespace
+
+TEST_CASE("the residuals of every codec reach the model on other ranks and nodes") {
+  const std::string method = GENERATE(std::string("bsp"), plain_local);
+  for (std::size_t i = 0; i < codecs_with_feedback.size(); ++i) {
+    const std::string setting = method + "+" + codecs_with_feedback[i];
+    for (std::size_t k = 0; k < amount<std::size_t>(2, moves.size()); ++k) {
+      const auto& [before, after] = moves[(i + 2 * k) % moves.size()];
+      check_arrival({{setting, before, 11}, {setting, after, last_step}});
+    }
+  }
+}
+
+TEST_CASE("the residuals reach the model if the ranks add up their gradients") {
+  for (const std::string& setting : {std::string("bsp+int4"), plain_local + "+int4"})
+    check_arrival({{setting, one_node(4), 11, Op::sum}, {setting, one_node(3), 60, Op::sum}});
+}
+
+TEST_CASE("the residuals reach the model with another codec or none, also through several resumes") {
+  const std::string method = GENERATE(std::string("bsp"), plain_local);
+  const std::string first = method + GENERATE("+topk:density=0.02", "+onebit");
+  check_arrival({{first, one_node(3), 11}, {method, one_node(3), 60}});
+  check_arrival({{first, {0, 0, 1}, 11}, {method + "+int8:feedback=on", one_node(2), 60}});
+  // The jobs in the middle end while the old residuals are still waiting to be sent.
+  check_arrival({{first, one_node(5), 10},
+                 {method, one_node(2), 11},
+                 {method + "+int4", {0, 1, 1}, 11},
+                 {method + "+int4", one_node(4), 13},
+                 {method, one_node(1), 60}});
+}
+
+TEST_CASE("an exchange in flight and the residuals of all fragments reach the model exactly once") {
+  const std::string method = plain_local + ":fragments=2:delay=1";
+  const std::string setting = method + GENERATE("", "+topk:density=0.1", "+onebit");
+  // An exchange is in flight after each even step.
+  for (const std::uint64_t step : {10U, 11U, 12U}) {
+    check_arrival({{setting, one_node(4), step}, {setting, one_node(3), last_step}});
+    check_arrival({{setting, {0, 0, 1, 1}, step}, {plain_local + ":fragments=3", one_node(4), 30}});
+  }
+  // That exchange has taken the unsent update of the first job.
+  check_arrival({{setting, one_node(3), 11}, {method, one_node(2), 12}, {method, one_node(3), 30}});
+}
+
+TEST_CASE("an outer optimizer gets the residuals, and keeps its momentum") {
+  // In the long run, these options move the model by the sum of the deltas.
+  const std::string setting = "diloco:period=4:outer-lr=0.5:outer-momentum=0.5+onebit";
+  check_arrival({{setting, one_node(4), 11}, {setting, one_node(3), last_step}});
+}
+
+TEST_CASE("the residuals of local SGD reach the model without another exchange of deltas") {
+  skip_in_real_time();
+  const Job first{plain_local + "+onebit", one_node(4), 11};
+  for (const char* const method : {"bsp", "auto"}) check_arrival({first, {method, one_node(3), 12}});
+  // finish() rounds to int8.
+  check_arrival({first, {first.setting, one_node(3), 11}}, 5e-3F);
+}
+
+TEST_CASE("the residuals of a plan of auto reach the model") {
+  skip_in_real_time();
+  for (const std::string& plan : {std::string("bsp+onebit"), plain_local + "+onebit"})
+    check_arrival({{.setting = "auto", .nodes = one_node(4), .until = 10, .plan = plan},
+                   {"auto", one_node(3), last_step}});
+}
+
+TEST_CASE("the momentum of dgc moves to other ranks") {
+  // With a density of 1, each step would clear the momentum. With this one, hardly any is cleared, so the
+  // model moves 1 / (1 - momentum) times as far as without it.
+  const std::string setting = "bsp+dgc:density=0.001:momentum=0.5";
+  const Values model =
+      train({{setting, one_node(3), 10}, {setting, one_node(2), 25}, {"bsp", one_node(2), 60}});
+  Values ratios = whole_way(3);
+  std::ranges::transform(model, ratios, ratios.begin(), std::divides());
+  std::ranges::sort(ratios);
+  CHECK(ratios[model_size / 2] == Approx(2).epsilon(1e-3));
+}
+
+TEST_CASE("a diverged replica stays out of the model of another job") {
+  const float fault = GENERATE(1e8F, std::numeric_limits<float>::quiet_NaN());
+  const std::string setting = plain_local + GENERATE("+int4", ":delay=2+int4");
+  for (const std::uint64_t step : {11U, 12U}) {
+    const Values model = train({{.setting = setting, .nodes = one_node(4), .until = step, .fault = fault},
+                                {setting, one_node(3), 40}});
+    CHECK(largest_difference(model, whole_way(4)) < 0.3F);  // it lacks the last steps of that replica
+  }
+}
+
+}  // namespace tutti
