@@ -231,7 +231,8 @@ class TUTTI_API Synchronizer {
   /// tensors and program state back. Training is then bit-identical to an uninterrupted run, unless
   /// depends_on_time() is true. In all other cases, all ranks get the same model, along with the optimizer
   /// state and the program state of the rank that wrote the file. That model is the mean of the replicas,
-  /// unless an elastic run has saved it.
+  /// unless an elastic run has saved it. Outside elastic runs, what the codec had not sent yet still reaches
+  /// the model, except after a change from bsp to local SGD or auto.
   ///
   /// Throws InvalidArgument on all ranks, and changes no file, if the directory has checkpoints but none can
   /// be used. That happens if they are damaged, belong to another model, or are on a node that is not part of
