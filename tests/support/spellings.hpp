@@ -17,6 +17,7 @@ inline constexpr std::array respellings{
                "local:fragments=2:delay=02:period=6+int4:block=64"},
     Respelling{"local:outer-momentum=0.5:pace=1,0.5", "local:pace=1.0,.5:outer-momentum=0.50"},
     Respelling{"diloco", "local:outer-lr=0.7:outer-momentum=0.9:nesterov=on"},
+    Respelling{"bsp+topk", "bsp:payload=gradient+topk:density=0.01"},
     Respelling{"bsp+powersgd:rank=4:warmup=0", "bsp+powersgd"},
     Respelling{"easgd:alpha=0.50", "easgd:period=4"},
     // Omitted options.

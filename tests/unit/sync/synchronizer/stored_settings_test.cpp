@@ -155,6 +155,30 @@ TEST_CASE("a state that a program has built may name a setting, but the same on 
   });
 }
 
+TEST_CASE("a newer state or checkpoint is refused, and no older checkpoint is used instead") {
+  const Folder folder;
+  const std::string entry = GENERATE("format/version", "sync/format/version");
+  run_local(2, local_options(), [&](Communicator& world) {
+    Program program(world, {});
+    for (const std::uint64_t step : {3U, 6U}) {
+      program.train(step);
+      program.sync.checkpoint(folder.path());
+    }
+    State state = program.sync.save();
+    if (world.rank() == 1) state.set_integer("format/version", 3);
+    CHECK_THROWS_WITH(program.sync.restore(state), ContainsSubstring("newer release of tutti"));
+  });
+  State newest = State::load(folder.path("checkpoint.tutti"));
+  CHECK(newest.text("format/kind") == "checkpoint");
+  newest.set_integer(entry, 3);
+  newest.save(folder.path("checkpoint.tutti"));
+  run_local(2, local_options(), [&](Communicator& world) {
+    Program program(world, {});
+    CHECK_THROWS_WITH(program.sync.resume(folder.path()), ContainsSubstring("newer release of tutti"));
+    CHECK(program.sync.step() == 0);
+  });
+}
+
 TEST_CASE("the raw reports of version 1 become named fields") {
   // Little-endian floats from 1 to 6, and then the integers.
   std::vector<std::uint8_t> bytes(32);

@@ -118,4 +118,15 @@ TEST_CASE("local in a checkpoint without a version is plain averaging only if tu
     CHECK(run(2, stored.resuming(setting)).replica_hash == stored.hash());
 }
 
+TEST_CASE("tutti train refuses a newer checkpoint, and uses no older one instead") {
+  StoredRun stored("bsp");
+  TrainOptions options = stored.resuming("");
+  options.resume = std::filesystem::path(stored.file()).parent_path().string();
+  State newest = State::load(options.resume + "/checkpoint.tutti");
+  newest.set_integer("format/version", training_format.version + 1);
+  newest.save(options.resume + "/checkpoint.tutti");
+  CHECK_THROWS_AS(upgrade_checkpoint(newest), base::NewerFormat);
+  CHECK_THROWS_WITH(run(2, options), ContainsSubstring("newer release of tutti"));
+}
+
 }  // namespace tutti::train
