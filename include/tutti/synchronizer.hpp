@@ -225,7 +225,8 @@ class TUTTI_API Synchronizer {
 
   /// Continues from the newest complete checkpoint that any node has in `directory`, which may also be the
   /// path of one checkpoint file. Returns the saved program state, or nothing if there is no checkpoint.
-  /// Collective; call it before the first step.
+  /// Collective; call it before the first step. Options that the program omits from the method or the codec
+  /// keep their saved values, as in restore().
   ///
   /// If the run is not elastic, and has the same method and number of ranks as before, each rank gets its own
   /// tensors and program state back. Training is then bit-identical to an uninterrupted run, unless
@@ -413,6 +414,8 @@ class TUTTI_API Synchronizer {
   ///
   /// | common entries | |
   /// |---|---|
+  /// | `format/…` | the kind "synchronizer state", the version of its format, and the release |
+  /// | `setting` | METHOD or METHOD+CODEC, with their defaults written out |
   /// | `step` | completed steps of the run |
   /// | `ranks_differ` | 1 if ranks have different parameters or optimizer states, otherwise 0 |
   /// | `model_hash` | hash of the parameters' names and shapes |
@@ -434,8 +437,11 @@ class TUTTI_API Synchronizer {
   /// after the constructor, which overwrites them. Collective. Call it before the first next(), or after
   /// next() has returned nothing.
   ///
-  /// Throws InvalidArgument on every rank if a state is incomplete or belongs to a different rank, method or
-  /// model, or if the states were saved at different steps.
+  /// If the program names the saved method or codec, each option that it omits keeps its saved value, so
+  /// traits() may change. See "Options of a resumed run" in docs/reference/cpp-api.md.
+  ///
+  /// Throws InvalidArgument on every rank if a state is incomplete, is from a newer release, or belongs to a
+  /// different rank, method or model, or if the states were saved at different steps.
   void restore(const State& state);
 
   Synchronizer(Synchronizer&&) noexcept;
