@@ -311,6 +311,13 @@ void define_synchronizer(pybind11::module& module) {
       .def(pybind11::init(describe), arg("name"), arg("count"), arg("rows"), arg("role"), arg("compress"),
            arg("fragment"), arg("dtype"), arg("values"));
   pybind11::class_<tutti::State>(module, "State").def(pybind11::init(&tutti::pytorch::to_state));
+  pybind11::class_<tutti::ContinuedSetting>(module, "ContinuedSetting")
+      .def_readonly("setting", &tutti::ContinuedSetting::setting)
+      .def_readonly("is_unchanged", &tutti::ContinuedSetting::is_unchanged);
+  module.def("stored_setting", [](const tutti::State& saved) {
+    return tutti::pytorch::with_errors_for_pytorch([&] { return tutti::stored_setting(saved); });
+  });
+  module.def("continue_setting", &tutti::continue_setting);
   pybind11::class_<Request>(module, "Request")
       .def_readonly("wants_gradient", &Request::wants_gradient)
       .def_readonly("shares_gradient", &Request::shares_gradient)

@@ -33,7 +33,8 @@ WITHOUT_C_FUNCTION = {
     "C has no sites": "Membership::set_site_size",
     "a codec is a C++ class": " ".join(codec_interface()),
     "they are for bridges that support any method; a C program knows its own": (
-        "Synchronizer::traits list_methods list_codecs split_setting may_return_to_bsp"
+        "Synchronizer::traits list_methods list_codecs split_setting may_return_to_bsp stored_setting "
+        "continue_setting"
     ),
     "they are for bridges that do not own the training loop; a C program does, and can write pace=on": (
         "Synchronizer::average_in_replica Synchronizer::enable_pace"

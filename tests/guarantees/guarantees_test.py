@@ -64,6 +64,7 @@ WITHOUT_ROW = {
     "those on several ranks": " ".join(
         ["codec_advice method_advice list_codecs list_methods split_setting", *codec_interface()]
     ),
+    "they only read settings; stored_settings_test.py checks them": "stored_setting continue_setting",
     "they only prepare what Synchronizer::next does": (
         "Synchronizer::ready Synchronizer::is_late Synchronizer::request_stop"
     ),

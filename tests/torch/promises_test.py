@@ -592,7 +592,7 @@ def test_other_states_are_refused_on_all_ranks():
         train(model, [1])
         good = compression.state_dict()
         changed = copy.deepcopy(good)
-        changed["entries"][0][1][0] += 1
+        next(values for _, values in changed["entries"] if torch.is_tensor(values))[0] += 1
 
         def state_of(model, compression):
             train(model, [0])

@@ -8,6 +8,8 @@
 #include "codecs/codec.hpp"
 #include "cuda/open_system.hpp"
 #include "methods/policies/policy.hpp"
+#include "synchronizer/setting.hpp"
+#include "synchronizer/state_format.hpp"
 #include "tutti/error.hpp"
 
 namespace tutti {
@@ -53,6 +55,21 @@ std::pair<std::string, std::string> split_setting(std::string_view setting) {
       return {std::string(setting.substr(0, plus)), std::string(setting.substr(plus + 1))};
   }
   return {std::string(setting), ""};
+}
+
+std::string stored_setting(const State& saved) {
+  using namespace synchronizer;
+  const bool is_current = base::version_of(saved, state_format) == state_format.version;
+  State common = saved.common();
+  const Setting setting = Setting::from_text(common.text(setting_name));
+  return (is_current ? setting : upgrade_method_of_version_1(common, setting)).text();
+}
+
+ContinuedSetting continue_setting(std::string_view stored, std::string_view given, Rank ranks) {
+  using synchronizer::Setting;
+  const Setting of_state = Setting::from_text(stored);
+  const Setting continued = Setting::from_text(given).continuing(of_state, ranks);
+  return {.setting = continued.resolved(ranks).text(), .is_unchanged = continued.means(of_state, ranks)};
 }
 
 }  // namespace tutti

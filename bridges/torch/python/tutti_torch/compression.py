@@ -13,17 +13,18 @@ from torch.distributed.device_mesh import DeviceMesh
 from . import advice, engine
 from ._backend.groups import assign, is_dtensor, local, ranks_of, tutti_backend
 from ._backend.values import all_gather_values, broadcast_value
+from ._compression_format import from_state_dict, to_state_dict
 from ._model.buffers import FLOATS
 from ._model.bypass import NarrowedDdp, NarrowedHsdp
 from ._model.parallelism import Parallelism
 from ._model.replica import describe, gpu_for
+from ._stored_format import NewerFormatError
 from ._sync.run import FOREVER
 from ._torch_private import FsdpParameterGroup
 from .membership import Membership
 from .settings import Codec, codec_string, skipped_parameters
 
 _CODEC = "gathered_codec/"  # see tutti::Synchronizer::save()
-_HEADER = ("step", "ranks", "checksum")
 
 _Value = TypeVar("_Value")
 
@@ -63,19 +64,8 @@ class _PendingBucket:
     gradients: list[torch.Tensor]
 
 
-def _to_state_dict(entries: dict[str, Any]) -> dict[str, Any]:
-    """torch.distributed.checkpoint loads only the keys that a new object has, and that has no arrays yet.
-
-    It takes a tuple as one value.
-    """
-    return {
-        **{name: entries[name] for name in _HEADER},
-        "entries": tuple(item for item in entries.items() if item[0] not in _HEADER),
-    }
-
-
-def _from_state_dict(state: dict[str, Any]) -> dict[str, Any]:
-    return {**dict(state["entries"]), **{name: state[name] for name in _HEADER}}
+def _setting_with(codec: str) -> str:
+    return f"bsp+{codec}" if codec else "bsp"
 
 
 class _Averager:
@@ -152,7 +142,8 @@ class _Averager:
             name.removeprefix(_CODEC): value for name, value in entries.items() if name.startswith(_CODEC)
         }
         no_codec = {"step": entries["step"], "ranks": self.group.size(), "checksum": 0}
-        return {"codec": self._codec, **_to_state_dict(broadcast_value(codec or no_codec, 0, self.group))}
+        _, spec = engine.split_setting(str(entries["setting"]))
+        return to_state_dict(spec, broadcast_value(codec or no_codec, 0, self.group))
 
     def load_state_dict(self, state: dict[str, Any], strict: bool) -> None:
         def entries_of(state: dict[str, Any]) -> dict[str, Any]:
@@ -161,15 +152,19 @@ class _Averager:
                     "it is incomplete, or was saved with other replicas or other units of FSDP2; not even "
                     "strict=False can carry its unsent gradients over, so continue without loading it"
                 )
-            if strict and (state["codec"], state["ranks"]) != (self._codec, self.group.size()):
+            spec, saved = from_state_dict(state)
+            ranks = self.group.size()
+            continued = engine.continue_setting(_setting_with(spec), _setting_with(self._codec), ranks)
+            if strict and not (continued.is_unchanged and saved["ranks"] == ranks):
                 raise ValueError(
-                    f"it was saved with the codec {state['codec']!r} on {state['ranks']} ranks, but this is "
-                    f"{self._codec!r} on {self.group.size()}; pass strict=False to continue with its unsent "
+                    f"it was saved with the codec {spec!r} on {saved['ranks']} ranks, but this is "
+                    f"{self._codec!r} on {ranks}; pass strict=False to continue with its unsent "
                     "gradients, although the result will not be bit-identical"
                 )
-            codec = _from_state_dict(state) if state["codec"] or state["checksum"] else {}
+            codec = saved if spec or saved["checksum"] else {}
             return {
-                "step": state["step"],
+                "setting": _setting_with(spec),
+                "step": saved["step"],
                 "ranks_differ": 0,
                 **{_CODEC + name: value for name, value in codec.items()},
             }
@@ -181,6 +176,8 @@ class _Averager:
             with contextlib.suppress(ValueError):
                 # The other ranks are waiting to compare their states with this one.
                 self.engine.restore(engine.State({}))
+            if isinstance(error, NewerFormatError):
+                raise
             raise ValueError(
                 f"load_state_dict: this is not a complete and fitting result of state_dict(): {error!r}"
             ) from error
@@ -467,12 +464,13 @@ class Compression:
 
         Args:
             state: The saved state. With the same codec and ranks, training continues bit-identically.
+                Options that you have omitted from the codec take the values that the state was saved with.
             strict: If False, the state may come from another codec, and only its residual is carried over.
                 With DDP and one rank per replica, it may also come from another number of ranks.
 
         Raises:
-            ValueError: On all ranks, if the state is incomplete, differs between ranks, or belongs to another
-                model. The current state is then kept.
+            ValueError: On all ranks, if the state is incomplete, differs between ranks, belongs to another
+                model, or has the format of a newer release. The current state is then kept.
         """
         if self._buckets:
             self._buckets.load_state_dict(state, strict)

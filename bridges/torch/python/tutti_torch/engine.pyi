@@ -180,6 +180,13 @@ class Tensor:
 class State:
     def __init__(self, entries: Mapping[str, torch.Tensor | int | float | str], /) -> None: ...
 
+class ContinuedSetting:
+    setting: Final[str]
+    is_unchanged: Final[bool]
+
+def stored_setting(saved: State, /) -> str: ...
+def continue_setting(stored: str, given: str, ranks: int, /) -> ContinuedSetting: ...
+
 class Request:
     wants_gradient: Final[bool]
     shares_gradient: Final[bool]

@@ -52,7 +52,7 @@ class Synchronizer:
 
     def __init__(self, replica: Replica, options: Options) -> None:
         run = Run(replica, options, count_totals(replica))
-        if options.journal and not run.depends_on_time:
+        if options.journal and not run.traits.depends_on_time:
             raise ValueError(
                 f"synchronize: no decision of {run.method!r} depends on timing, so journal= would stay "
                 "empty; leave it out"
@@ -137,7 +137,7 @@ class Synchronizer:
     @property
     def depends_on_time(self) -> bool:
         """Whether the results depend on timing, so that two runs with the same data can differ."""
-        return self._run.depends_on_time
+        return self._run.traits.depends_on_time
 
     @property
     def steps_differ(self) -> bool:
@@ -308,6 +308,7 @@ class Synchronizer:
         """Resumes from a result of `state_dict()`.
 
         The state takes effect at the next step, so you may load it before or after the model and optimizer.
+        Options that you omit from the method or the codec then take the values that the state was saved with.
 
         If every rank loads its own state, with the same layout of ranks and the same method, the run is
         bit-identical to an uninterrupted one, unless `depends_on_time` is true. Otherwise, all replicas
@@ -318,9 +319,9 @@ class Synchronizer:
         count and the scheduler from this state, so load your own checkpoint too.
 
         Raises:
-            ValueError: If `state` does not come from `state_dict()`, if it belongs to another model, or if
-                this process has already joined an elastic run. If the state is damaged, all ranks raise the
-                error at the next step.
+            ValueError: If `state` does not come from `state_dict()`, if it belongs to another model, if a
+                newer release has saved it in a newer format, or if this process has already joined an elastic
+                run. If the state is damaged, all ranks raise the error at the next step.
         """
         if self._steps.phase is Phase.FINISHED:
             return  # the program goes back to its best checkpoint, whose model is all that matters

@@ -173,24 +173,34 @@ class Checks:
 
     def before_run(self) -> None:
         """Refuses what the method cannot act on, and begins to watch backward."""
+        self._require_suitable_options()
+        refuse_lost_features(self._run.parallelism)
+        self._require_same_memory_formats()
+        self._require_sendable_optimizers()
+        for optimizer in self._replica.optimizers:
+            if self._run.traits.averages_parameters:
+                self._require_lasting_exchanges(optimizer)
+        for optimizer in self._replica.optimizers:
+            trained = [each for each in optimizers.parameters_of(optimizer) if each.requires_grad]
+            for parameter in _spread(trained, 4):
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(self._after_gradient))
+
+    def _require_suitable_options(self) -> None:
         run = self._run
         traits = run.traits
         sharers_disagree = traits.depends_on_gradients and run.parallelism.has_sharers()
-        runs_in_rounds = run.depends_on_time and not traits.is_lockstep
+        runs_in_rounds = traits.depends_on_time and not traits.is_lockstep
         if run.parallelism.inside and (runs_in_rounds or sharers_disagree):
             cause = "time" if runs_in_rounds else "their gradients"
             raise ValueError(
                 f"synchronize: with the method {run.method!r}, the ranks of a replica would exchange in "
                 f"different steps, since it depends on {cause}; use auto, bsp, local, easgd or gossip:wait=on"
             )
-        if run.depends_on_time and traits.skips_steps and run.parallelism.may_have_stages():
+        if traits.depends_on_time and traits.skips_steps and run.parallelism.may_have_stages():
             raise ValueError(
                 f"synchronize: with the method {run.method!r}, the stages of a pipeline would skip different "
                 "steps; leave out pace=, or use local with a fixed pace"
             )
-        refuse_lost_features(run.parallelism)
-        self._require_same_memory_formats()
-        self._require_sendable_optimizers()
         for optimizer in self._replica.optimizers:
             if traits.changes_momentum and not any(optimizers.state_keys(optimizer)):
                 self._refuse_momentum(optimizer)
@@ -201,12 +211,6 @@ class Checks:
                     "squared mean gradient from the second moment of all ranks, which can give NaN; leave "
                     "out centered= or second-moment="
                 )
-            if traits.averages_parameters:
-                self._require_lasting_exchanges(optimizer)
-        for optimizer in self._replica.optimizers:
-            trained = [each for each in optimizers.parameters_of(optimizer) if each.requires_grad]
-            for parameter in _spread(trained, 4):
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(self._after_gradient))
 
     def _require_same_memory_formats(self) -> None:
         """The engine has values in the order of their memory. A membership compares that itself."""
@@ -260,7 +264,8 @@ class Checks:
         self._require_equal_copies({**self._replica.trained, **self._replica.frozen})
 
     def after_start(self) -> None:
-        self._require_sendable_optimizers()  # the program may have loaded a state since before_run()
+        self._require_suitable_options()  # the program may have loaded a state since before_run()
+        self._require_sendable_optimizers()
         run = self._run
         if self._steps > 0 or not run.parallelism.across:
             return

@@ -17,7 +17,8 @@ from .averaged_model import AveragedModel
 from .checks import Checks
 from .loads import LoadWatch
 from .run import Run
-from .state import State, StateDict
+from .state import State
+from .state_format import StateDict
 from .steps import Phase, Steps, SyncPoint
 
 _Batch = TypeVar("_Batch")
@@ -54,14 +55,19 @@ class Lifecycle:
         self._state = state
         self._checks = checks
         self._loads = loads
-        # Rounds, skipped steps and measurements must not begin while the program evaluates or saves. So such
-        # methods get their next request only in a forward pass.
-        self._is_lazy = run.steps_differ or run.depends_on_time
         self._forward_hooks: list[RemovableHandle] = []
         self._averaged: AveragedModel | None = None  # set inside averaged_model()
         self._has_left_loop = False  # whether the program has left batches() before its end
         loads.attach(self._before_load, state.after_load_of_model)
         self.watch_forward()
+
+    @property
+    def _is_lazy(self) -> bool:
+        """Whether the method gets its next request only in a forward pass.
+
+        Rounds, skipped steps and measurements must not begin while the program evaluates or saves.
+        """
+        return self._run.steps_differ or self._run.traits.depends_on_time
 
     def _before_load(self) -> None:
         self._state.before_load_of_model()

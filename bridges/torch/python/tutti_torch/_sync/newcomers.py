@@ -91,12 +91,12 @@ class Newcomers:
             _require_sendable(each, each.state_dict())
         self._schedulers += [each for each in schedulers if each is not self._schedule.scheduler]
 
-    def make_optimizers_optional(self) -> None:
+    def make_optimizers_optional(self, are_optional: bool) -> None:
         """Lets a newcomer begin with its own optimizers if the state of the sender's cannot be sent.
 
         With local SGD, a newcomer does so anyway, unless the model is small.
         """
-        self._needs_optimizers = False
+        self._needs_optimizers = not are_optional
 
     def _unsendable_optimizer_state(self) -> Iterator[str]:
         """Yields a message for each entry of the optimizers' state that cannot be sent."""

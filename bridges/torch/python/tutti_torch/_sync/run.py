@@ -18,10 +18,12 @@ from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dte
 from .._model import optimizers
 from .._model.buffers import FLOATS, checksum_of
 from .._model.replica import Replica, sample_of
+from ..engine import ContinuedSetting, continue_setting
 from ..engine import Synchronizer as Engine
 from ..membership import Membership
 from .newcomers import Newcomers
 from .site import Site
+from .traits import Traits
 
 FOREVER = 2**64 - 1  # a step that no run reaches
 
@@ -64,6 +66,8 @@ class Run:
     Attributes:
         engine: The tutti::Synchronizer, which makes all decisions, or the `site` that stands in for it.
         site: Set if the ranks of this job are together one member of an elastic run.
+        method, codec: As the program has passed them. A resumed run may have further options.
+        traits: What the method does, with those options.
         newcomers: Set in any elastic run.
         seconds: The time spent in timed().
         extra_exchanges: How far the engine's step is ahead of the program's. The engine counts each exchange
@@ -96,11 +100,8 @@ class Run:
                 self.site = Site(replica, self.membership, self.newcomers, total_count)
 
         created = self._create_engine(options, total_count)
-        self.traits = created.traits()
-        if self.newcomers and self.traits.is_local_sgd:
-            self.newcomers.make_optimizers_optional()
+        self._adopt_traits(Traits.of(created))
         self._introduce_replica(created, options.batch_size)
-        self.depends_on_time = created.depends_on_time()
         if self.site:
             self.site.attach(created, self.method, self.codec)
         self.engine: Engine | Site = self.site or created
@@ -164,6 +165,20 @@ class Run:
         elif batch_size:
             created.set_batch_size(batch_size, sum(created.allgather([batch_size])))
 
+    def _adopt_traits(self, traits: Traits) -> None:
+        self.traits = traits
+        if self.newcomers:
+            self.newcomers.make_optimizers_optional(traits.is_local_sgd)
+
+    def follow_method(self) -> None:
+        """Call it when the engine may have taken options from a state, or from other workers."""
+        self._adopt_traits(self.site.traits() if self.site else Traits.of(self.own_engine))
+
+    def continue_setting(self, stored: str) -> ContinuedSetting:
+        """Tells how the engine continues from a state with the setting `stored`, which may be empty."""
+        given = f"{self.method}+{self.codec}" if self.codec else self.method
+        return continue_setting(stored, given, 1 if self.membership else self.rail.size())
+
     @property
     def steps_differ(self) -> bool:
         """Whether ranks may take different steps."""
@@ -177,7 +192,7 @@ class Run:
     def enable_pace(self) -> None:
         """All ranks call it at the same step, while no request is open."""
         self.own_engine.enable_pace()
-        self.traits = self.own_engine.traits()
+        self.follow_method()
 
     @property
     def rail(self) -> distributed.ProcessGroup:

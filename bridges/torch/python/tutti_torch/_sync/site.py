@@ -43,6 +43,7 @@ from .._model.replica import Replica, flat
 from ..membership import Generation, Membership
 from .newcomers import Newcomers
 from .statistics import Statistics
+from .traits import Traits
 
 _PATIENCE = 10  # seconds after which a rank that begins alone says so
 _BUCKET_BYTES = 25 << 20  # tensors share a broadcast up to this size, as in DDP
@@ -107,6 +108,7 @@ class _Result:
     step: int = 0
     generation: Generation = Generation()
     statistics: Statistics = Statistics()
+    traits: Traits = Traits()
     has_new_plan: bool = False  # if so, the plan follows in a broadcast of its own
 
 
@@ -232,6 +234,10 @@ class Site:
 
     def statistics(self) -> Statistics:
         return self._result.statistics
+
+    def traits(self) -> Traits:
+        """Valid after the first call."""
+        return self._result.traits
 
     def read_totals(self) -> list[float]:
         return self._totals.tolist()
@@ -386,6 +392,7 @@ class Site:
             step=self._engine.step(),
             generation=self._membership._current(),
             statistics=Statistics.copy_of(statistics),
+            traits=Traits.of(self._engine),
             has_new_plan=statistics.plan != self.plan,
         )
         self.plan = statistics.plan

@@ -4,7 +4,7 @@ PyTorch expects one logical state, whose keys mean the same on all ranks. So wha
 keys of its own:
 
     "step"              completed steps of the run
-    "run"               a _Header as a JSON string
+    "run"               a Header as a JSON string; see state_format.py
     "scheduler"         the state of scheduler=
     "outer optimizer"   "global model" and "momentum", by parameter. See shards.py for the keys of shards.
     "replica N"         "shard K": weights and optimizer state by parameter, which the ranks of a replica with
@@ -15,8 +15,8 @@ A value in a tuple of one element is opaque to torch.distributed.checkpoint (DCP
 as a whole, whatever its size, and so can load an optimizer state that does not exist yet. DCP loads only the
 keys that it is shown, so a run that has not begun has all keys too, with empty tuples.
 
-A run resumes *exactly* if every rank has its part, from the same layout and step. Otherwise all replicas go
-on from replica 0, as the program has loaded it, and from the outer optimizer.
+A run resumes *exactly* if every rank has its part, from the same layout, setting and step. Otherwise all
+replicas go on from replica 0, as the program has loaded it, and from the outer optimizer.
 
 A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and
 "outer optimizer", as whole tensors. If steps differ, all its ranks have "loader positions".
@@ -24,7 +24,6 @@ A site is a single replica, so the program's own checkpoint has its weights. Onl
 
 import contextlib
 import dataclasses
-import json
 import logging
 import mmap
 import sys
@@ -40,48 +39,25 @@ from .._backend.groups import assign, is_dtensor, local
 from .._backend.values import short_hash
 from .._model import optimizers
 from .._model.replica import copy_to_host
+from .._stored_format import NewerFormatError
 from .._torch_private import map_tensors
 from . import distributed_checkpoint
 from .epochs import Positions
 from .run import Run
 from .shards import SavedShards, shard_key
+from .state_format import Header, OuterArray, StateDict, upgraded
 
-StateDict = dict[str, Any]
 _Entries = dict[str, torch.Tensor | int | float | str]  # of tutti::Synchronizer::save()
 
 _log = logging.getLogger("tutti")
 # The names of some entries.
 _GLOBAL_MODEL = "method/center"
 _PLAN = "method/plan"
+_SETTING = "setting"
 _ABSENCES = "method/absences"
 # A program may resume with other settings. The other numbers in a parameter group are state, as in Prodigy.
 _SETTINGS = (*optimizers.SCHEDULED, "initial_lr", "eps", "foreach", "fused", "capturable")
 _NO_STATE = -1  # in place of a step
-
-
-class _Array(TypedDict):
-    """How the engine knows an array of the outer optimizer."""
-
-    entry: str
-    dtype: str
-
-
-@dataclasses.dataclass(frozen=True)
-class _Header:
-    """Says which run a state belongs to."""
-
-    model: str  # a hash of the names and shapes of the trained parameters
-    layout: str  # replicas, sharding, method and codec
-    outer_arrays: dict[str, _Array] = dataclasses.field(default_factory=dict)  # those with valid values
-    plan: str = ""  # of the method "auto"
-    elastic: dict[str, Any] = dataclasses.field(default_factory=dict)  # see _progress_of_member()
-
-    def to_json(self) -> str:
-        return json.dumps(dataclasses.asdict(self))
-
-    @classmethod
-    def of(cls, state: StateDict) -> "_Header":
-        return cls(**json.loads(state["run"]))
 
 
 class _RankState(TypedDict):
@@ -155,17 +131,31 @@ def _lazy_zeros(count: int) -> torch.Tensor:
     return torch.frombuffer(pages, dtype=torch.float32)[:count]
 
 
+def _describe_placement(placement: Any) -> str:
+    if placement.is_replicate():
+        return "Replicate()"
+    if placement.is_partial():
+        return f"Partial({placement.reduce_op})"
+    if hasattr(placement, "split_factor"):
+        return f"_StridedShard(dim={placement.dim}, sf={placement.split_factor})"
+    return f"Shard(dim={placement.dim})"
+
+
+def _describe_sharding(tensor: torch.Tensor) -> tuple[str, tuple[int, ...]]:
+    """States have a hash of the result, so it must not change with the release of tutti or of PyTorch."""
+    if not is_dtensor(tensor):
+        return "", ()
+    placements = ", ".join(map(_describe_placement, tensor.placements))
+    return f"({placements}{',' if len(tensor.placements) == 1 else ''})", tuple(tensor.device_mesh.shape)
+
+
 def _layout_of(run: Run) -> str:
-    """Returns a text that is equal for jobs that can resume each other's states exactly."""
+    """Returns a text that is equal for jobs whose ranks hold and exchange the same values."""
     inside = run.parallelism.inside
     ranks = inside.size() if inside else 1
     replicas = "an elastic run" if run.membership else f"{run.rail.size()} replicas of {ranks} ranks"
-    setting = f"{run.method}+{run.codec}" if run.codec else run.method
-    placements = [
-        (name, str(each.placements), tuple(each.device_mesh.shape)) if is_dtensor(each) else (name, "", ())
-        for name, each in run.replica.trained.items()
-    ]
-    return f"{replicas} with {setting} ({short_hash([placements, run.replica.treatment])})"
+    sharding = [(name, *_describe_sharding(each)) for name, each in run.replica.trained.items()]
+    return f"{replicas} ({short_hash([sharding, run.replica.treatment])})"
 
 
 class State:
@@ -176,6 +166,7 @@ class State:
         self._replica = run.replica
         self._parallelism = run.parallelism
         self.pending: StateDict = {}  # the loaded state that waits for start(), if not empty
+        self._is_of_this_job = False  # whether the pending state has this job's layout and setting
         self.positions = Positions()
         self._is_follower = run.site is not None and not run.site.is_leader
         self._is_model_newer = False  # whether the program has loaded weights after the pending state
@@ -190,7 +181,8 @@ class State:
         self._rank_key = f"rank {inside.rank() if inside else 0}"
         self._shard_key = f"shard {self._rank_key if has_zero else run.parallelism.shard}"
         shapes = sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items())
-        self._header = _Header(model=short_hash(shapes), layout=_layout_of(run))
+        setting = run.continue_setting("").setting
+        self._header = Header(model=short_hash(shapes), layout=_layout_of(run), setting=setting)
 
     def at_step(self, step: int) -> StateDict:
         """Returns a state that has nothing but a step."""
@@ -201,12 +193,13 @@ class State:
 
     # ---- The arrays of the outer optimizer, which the engine keeps flat
 
-    def _expected_arrays(self) -> list[str]:
+    def _expected_arrays(self, may_adopt_options: bool = False) -> list[str]:
+        """The options of a state that is yet to be loaded may add outer momentum."""
         traits = self._run.traits
         keys = []
         if traits.is_lockstep and traits.averages_parameters and traits.remembers_model:
             keys.append("global model")
-        if traits.has_outer_momentum:
+        if traits.has_outer_momentum or (keys and may_adopt_options):
             keys.append("momentum")
         return keys
 
@@ -261,7 +254,7 @@ class State:
             state.pop(self._replica_key, None)
         if self._is_follower:
             state = {key: state[key] for key in ("step", "scheduler")}
-        if self._run.site and self._run.steps_differ:
+        if self._run.site and (self._run.steps_differ or not has_method_state):
             state["loader positions"] = (self.positions.save(),)
         return state
 
@@ -279,9 +272,10 @@ class State:
         return state
 
     def _without_values(self, step: int) -> StateDict:
+        arrays = self._expected_arrays(may_adopt_options=True)
         return {
             **self.at_step(step),
-            "outer optimizer": {key: self._by_parameter(None) for key in self._expected_arrays()},
+            "outer optimizer": {key: self._by_parameter(None) for key in arrays},
             self._replica_key: self._empty_replica(),
         }
 
@@ -298,11 +292,12 @@ class State:
             if isinstance(values, torch.Tensor) and not name.startswith("rank/"):
                 key = "global model" if name == _GLOBAL_MODEL else "momentum"
                 outer[key] = self._by_parameter(values)
-                arrays[key] = _Array(entry=name, dtype=str(values.dtype).removeprefix("torch."))
+                arrays[key] = OuterArray(entry=name, dtype=str(values.dtype).removeprefix("torch."))
             else:
                 rest[name] = values
         if with_replica or self._run.site:  # the program may load into this state
             outer |= {key: self._by_parameter(None) for key in self._expected_arrays() if key not in outer}
+        self._header = dataclasses.replace(self._header, setting=str(entries[_SETTING]))
         header = dataclasses.replace(
             self._header,
             outer_arrays=arrays,
@@ -314,7 +309,7 @@ class State:
             state[self._replica_key] = self._save_replica(header, rest)
         return state
 
-    def _save_replica(self, header: _Header, entries: _Entries) -> StateDict:
+    def _save_replica(self, header: Header, entries: _Entries) -> StateDict:
         run = self._run
         replica = self._replica
         averaged_sample = self._averaged_samples.get(run.step())
@@ -360,6 +355,9 @@ class State:
         The state's weights go into the model at once, because the first forward pass may bypass our hooks.
         """
         self.pending = self._checked(state)
+        header = Header.of(self.pending)
+        has_same_setting = self._run.continue_setting(header.setting).is_unchanged
+        self._is_of_this_job = has_same_setting and header.layout == self._header.layout
         self._is_model_newer = False
         self._loaded_averaged_model = {}
         own = self._own_part()
@@ -373,14 +371,16 @@ class State:
                 state = {**state, "run": self._header.to_json(), "outer optimizer": {}}
             if missing := [key for key in ("step", "run", "scheduler") if key not in state]:
                 raise ValueError(f"it lacks {missing}")
-            header = _Header.of(state)
+            state = upgraded(state)
+            header = Header.of(state)
             step = int(state["step"])
             if step < 0:
                 raise ValueError(f"its step is {step}")
-        except (TypeError, ValueError) as error:
+        except NewerFormatError:
+            raise
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise ValueError(
-                f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {error}; if "
-                "another version of tutti has saved it, resume from the model alone"
+                f"load_state_dict: this is not a result of the Synchronizer's state_dict(): {error}"
             ) from None
         if header.model != self._header.model:
             raise ValueError(
@@ -398,13 +398,13 @@ class State:
             self._write_weights()
 
     def _own_part(self) -> _RankState | None:
-        """Returns this rank's part of the pending state, if there is one that belongs to this layout."""
+        """Returns this rank's part of the pending state, if there is one that belongs to this job."""
         saved = self.pending.get(self._replica_key, {}).get(self._rank_key)
         if not saved or self._run.site:
             return None
         [own] = saved
         is_current = own["step"] == self.pending["step"] and own["run"] == self.pending["run"]
-        return own if is_current and _Header.of(self.pending).layout == self._header.layout else None
+        return own if is_current and self._is_of_this_job else None
 
     def _saved_parts(self) -> dict[torch.Tensor, StateDict]:
         """Returns the weights and the optimizer state in the pending state, by parameter."""
@@ -450,7 +450,7 @@ class State:
     def _outer_arrays(self) -> _Entries | None:
         """Returns the outer optimizer of the pending state, or None if it has other shards than this rank."""
         entries: _Entries = {}
-        for key, array in _Header.of(self.pending).outer_arrays.items():
+        for key, array in Header.of(self.pending).outer_arrays.items():
             saved = self.pending["outer optimizer"].get(key)
             if saved is None:
                 continue
@@ -521,13 +521,17 @@ class State:
             else:
                 self._log_inexact_start(step)
 
-    def _restore(self, entries: _Entries) -> None:
+    def _restore(self, entries: _Entries, stored_setting: str) -> None:
         run = self._run
         is_newcomer = run.membership and entries["step"] == 0
         if not is_newcomer:
-            run.change_model(run.engine.restore, engine.State(entries))
+            # The entries of a rank have the setting that their checksum covers.
+            run.change_model(run.engine.restore, engine.State({_SETTING: stored_setting, **entries}))
+            setting = run.continue_setting(stored_setting).setting
+            self._header = dataclasses.replace(self._header, setting=setting)
         elif run.site:  # other ranks of the site may have loaded a state
             run.change_model(run.site.restore, None)
+        run.follow_method()
 
     def _start_from_first_replica(self, step: int, arrays: _Entries, is_one_state: bool) -> None:
         entries: _Entries = {"step": step, "ranks_differ": 0, **arrays}
@@ -535,14 +539,14 @@ class State:
             states = [state for each in self._replica.optimizers for state in each.state.values()]
             if counts := [int(state["step"]) for state in states if "step" in state]:
                 entries["updates"] = max(counts)
-        header = _Header.of(self.pending) if is_one_state else None
+        header = Header.of(self.pending) if is_one_state else None
         if header and self._run.membership:
             entries |= _entries_of_progress(header.elastic, has_global_model=bool(arrays))
         # After restart(), "auto" must keep its plan, since the optimizers may differ.
         plan = header.plan if header else self._run.plan()
         if plan:
             entries[_PLAN] = plan
-        self._restore(entries)
+        self._restore(entries, (header or self._header).setting)
         self._run.adopt_extra_exchanges(0)
         self._run.share_integer_buffers()
         self._run.share_other_parameters()
@@ -555,7 +559,7 @@ class State:
         self._write_weights(with_buffers=not has_computed)
         for optimizer, saved in zip(self._replica.optimizers, own["optimizers"] or ()):
             self._load_optimizer(optimizers.holder_of_state(optimizer), saved)
-        self._restore(own["engine"] | arrays)
+        self._restore(own["engine"] | arrays, Header.of(self.pending).setting)
         self._run.adopt_extra_exchanges(int(own["engine"]["step"]) - own["step"])
         optimizers.set_modes(modes)
         self._share_constants(changed=own["buffers"])
@@ -633,9 +637,11 @@ class State:
     def _log_inexact_start(self, step: int) -> None:
         if step == 0 or self._run.traits.is_bulk_synchronous or self._run.site:
             return
-        saved_layout = _Header.of(self.pending).layout
-        if saved_layout == self._header.layout:
+        saved = Header.of(self.pending)
+        if self._is_of_this_job:
             reason = "the state does not have the part of each rank"
+        elif saved.layout != self._header.layout:
+            reason = f"the state is of {saved.layout}, but this is {self._header.layout}"
         else:
-            reason = f"the state is of {saved_layout}, but this is {self._header.layout}"
+            reason = f"the state is of {saved.setting!r}, but this is {self._header.setting!r}"
         self._log_once(f"all replicas go on at step {step} from the model of replica 0, since {reason}")

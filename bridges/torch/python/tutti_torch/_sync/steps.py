@@ -411,6 +411,7 @@ class Steps:
             self.request = run.change_model(get_request, until)
         self._follow_request()
         if run.membership:
+            run.follow_method()
             run.membership._report_change()
         if run.traits.remembers_model:
             self._follow_statistics()

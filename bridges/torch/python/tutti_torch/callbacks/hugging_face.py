@@ -17,7 +17,7 @@ from torch import distributed
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._sync.shuffling import reshuffle
-from .._sync.state import StateDict
+from .._sync.state_format import StateDict
 from ..membership import Membership
 from ..settings import Codec, Method
 from ..synchronizer import Synchronizer

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import distributed
 
-from .._sync.state import StateDict
+from .._sync.state_format import StateDict
 from ..membership import Membership
 from ..settings import Codec, Method
 from ..synchronizer import Synchronizer

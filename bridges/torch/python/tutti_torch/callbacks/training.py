@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 
 from .._backend.values import all_gather_values
-from .._sync.state import StateDict
+from .._sync.state_format import StateDict
 from .._torch_private import sync_ddp_buffers
 from ..synchronizer import synchronize
 
@@ -45,16 +45,11 @@ class Training:
         self.own_steps = 0  # calls of begin_step(); in an elastic run, the run may advance by more or fewer
         if run.newcomers:
             run.newcomers.add_schedulers(schedulers)
-        if sync.steps_differ and not run.membership:
-            sync._abort()
-            raise ValueError(
-                f"{framework} has collectives of its own between steps, so it needs a method whose ranks "
-                "take the same steps: bsp, local or auto without pace=, selsync, easgd or "
-                f"gossip:wait=on, but not {run.method!r}"
-            )
-        if sync.steps_differ:
-            sync._steps.skip_no_further_than(last_step)
+        self._framework = framework
+        self._last_step = last_step
+        self._has_limit = False  # whether the run knows that it must not skip beyond the last step
         try:
+            self._limit_skipped_steps()
             if first_step > 0:
                 self._resume(first_step, saved)
         except BaseException:
@@ -66,6 +61,19 @@ class Training:
         self._ddp = run.parallelism.ddp if equals_ddp else None
         if self._ddp:
             self._undo.callback(self._ddp.register_forward_pre_hook(self._before_forward_of_ddp).remove)
+
+    def _limit_skipped_steps(self) -> None:
+        """Call it before each step, since the run may have taken options from a state or other workers."""
+        if self._has_limit or not self.sync.steps_differ:
+            return
+        if not self._run.membership:
+            raise ValueError(
+                f"{self._framework} has collectives of its own between steps, so it needs a method whose "
+                "ranks take the same steps: bsp, local or auto without pace=, selsync, easgd or "
+                f"gossip:wait=on, but not {self._run.method!r}; a resumed run keeps its stored pace="
+            )
+        self.sync._steps.skip_no_further_than(self._last_step)
+        self._has_limit = True
 
     def _resume(self, step: int, saved: StateDict | None) -> None:
         if not saved and not self.is_bulk_synchronous:
@@ -181,6 +189,7 @@ class Training:
         return self._run.site.has_notice(has_own) if self._run.site else has_own
 
     def begin_step(self) -> None:
+        self._limit_skipped_steps()
         self.own_steps += 1
         self._evaluated = None
 
