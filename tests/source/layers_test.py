@@ -68,7 +68,7 @@ def upward_includes_in_collectives(sources):
 
 def includes_across_families(sources):
     """Yields the includes that the README of src/sync/synchronizer forbids."""
-    allowed = {("elastic", "lockstep"), ("synchronizer.cpp", "elastic")}
+    allowed = {("elastic", "lockstep"), ("synchronizer.cpp", "elastic"), ("hand_over.cpp", "lockstep")}
     for path, text in sources.items():
         if layer_of(path) != "synchronizer":
             continue

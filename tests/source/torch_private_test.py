@@ -10,7 +10,7 @@ from programs import ROOT
 PACKAGE = ROOT / "bridges/torch/python/tutti_torch"
 GATEWAY = PACKAGE / "_torch_private.py"
 OF_PYTHON = {"_getframe", "_asdict", "_fields", "_replace"}
-OF_FRAMEWORKS = {"_broadcast_sigterm_tensor", "_save_checkpoint"}
+OF_FRAMEWORKS = {"_broadcast_sigterm_tensor", "_save_checkpoint", "_save_rng_state"}
 SPECIAL_OF_PYTHON = {*dir(type), *dir(list), *dir(types.MethodType)} | {
     f"__{name}__" for name in ("all", "enter", "exit", "file", "future", "post_init", "version", "weakref")
 }

@@ -108,7 +108,7 @@ const State::Array& array_in(const State& found, const NamedTensor& tensor) {
 }
 
 /// Returns the parameters in a checkpoint as one array.
-std::vector<float> parameters_in(const State& found, const Run& run) {
+std::vector<float> flat_parameters_in(const State& found, const Run& run) {
   std::vector<float> values(run.parameters.size());
   for (const NamedTensor& each : tensors_of(run)) {
     if (&each.group != &run.parameters) break;
@@ -186,7 +186,7 @@ State unsent_in(const State& checkpoint, const Run& run) {
   };
   SavedJob job{
       .read_model =
-          [&](std::optional<Rank> rank) { return parameters_in(rank ? seen_by(*rank) : common, run); },
+          [&](std::optional<Rank> rank) { return flat_parameters_in(rank ? seen_by(*rank) : common, run); },
       .op = run.options.reducer.op};
   for (const Rank rank : checkpoint.owners()) job.ranks.push_back(seen_by(rank).part(sync_prefix));
   return hand_over(job);
