@@ -9,7 +9,9 @@
 #include <tutti/tutti.hpp>
 #include <vector>
 
-int main(int argc, char* argv[]) try {
+namespace {
+
+int train(int argc, char* argv[]) {
   tutti::Session session(&argc, &argv);
   if (argc != 4) return 2;
   const std::uint64_t steps = std::stoul(argv[2]);
@@ -39,7 +41,16 @@ int main(int argc, char* argv[]) try {
   for (const float weight : weights) hash = hash * 1000003 + std::bit_cast<std::uint32_t>(weight);
   if (prints) std::printf("hash %016" PRIx64 "\n", hash);
 
-} catch (const std::exception& error) {
-  std::fprintf(stderr, "error: %s\n", error.what());
-  return 1;
+  return 0;
+}
+
+}  // namespace
+
+int main(int argc, char* argv[]) {
+  try {
+    return train(argc, argv);
+  } catch (const std::exception& error) {
+    std::fprintf(stderr, "error: %s\n", error.what());
+    return 1;
+  }
 }

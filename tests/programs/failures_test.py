@@ -16,7 +16,7 @@ import time
 
 import pytest
 from jobs import SAME_COMMAND, Job, first_steps, hash_in, ranks_in, saved_step, train, wait_for
-from programs import RUN_MPI, TUTTI
+from programs import ROOT, RUN_MPI, TUTTI
 
 STEPS = 400
 SLOW = ("--stragglers", "10ms")  # so that a run is far from its end when its first epoch is printed
@@ -158,6 +158,48 @@ def test_a_host_that_has_seen_another_rank_save_after_a_failure_does_not_begin_a
     assert f"is that of step {saved_step(private[1] / 'run')} on the node" in log
 
 
+def test_the_latest_run_continues_on_hosts_without_a_shared_folder(private):
+    attempt(private, train("--steps", 5))
+    assert first_steps(attempt(private, train("--resume", "--steps", 9))) == [5]
+
+
+def test_export_does_not_take_an_old_checkpoint_for_the_newest(private):
+    attempt(private[:2], command("--steps", 5))
+    attempt(private[1::-1], command("--steps", 9))
+    assert "that of step 9 on the node" in attempt(private[:1], [TUTTI, "export", "run", "model"], status=2)
+    attempt(private[:1], [TUTTI, "export", "run/checkpoint.tutti", "model"])
+
+
+def test_a_fixed_job_continues_as_an_elastic_run_and_back_on_hosts_without_a_shared_folder(private, tmp_path):
+    first, second, _ = private
+    attempt([first, second], command("--steps", 5))
+
+    def elastic(store):
+        return train("--elastic", "--store", tmp_path / store, "--output-dir", "run", "--steps", 10**6, *SLOW)
+
+    with Job(tmp_path / "alone").start(elastic("other"), second) as job:
+        assert job.wait() == [2] and "that of step 5 on the node" in job.log
+    with Job(tmp_path / "elastic").start(elastic("store"), first) as job:
+        job.wait_for("^epoch")
+        job.start(elastic("store"), second).wait_for("joined")
+        job.send(signal.SIGTERM, 0)
+        assert job.processes[0].wait(120) == 75
+        job.wait_for("^epoch", len(re.findall("^epoch", job.log, re.MULTILINE)) + 1)
+        job.send(signal.SIGTERM, 1)
+        job.wait()
+    step = saved_step(second / "run")
+    assert step > saved_step(first / "run") > 5
+    assert first_steps(attempt([first, second], command("--steps", step + 1))) == [step]
+
+
+def test_a_checkpoint_that_lacks_the_option_keep_costs_none_of_the_present_ones(shared):
+    shutil.copytree(ROOT / "tests/stored/0.4/train-bsp", shared[0])
+    run = shared[0] / "run"
+    for step in range(1, 7):
+        shutil.copy(run / "checkpoint.tutti", run / f"checkpoint-{step}.tutti")
+    assert "--keep 7" in attempt(shared[:2], [TUTTI, "train", *SAME_COMMAND])
+
+
 def test_a_new_host_does_not_bring_in_an_older_run_of_the_same_name(private):
     attempt([private[2]], command("--seed", 7))
     attempt(private[:2], command("--steps", 5))
@@ -170,7 +212,9 @@ def test_a_new_host_does_not_bring_in_an_older_run_of_the_same_name(private):
 
 def test_a_run_that_was_replaced_does_not_return_from_another_host(private):
     attempt(private[::-1], command("--seed", 7))
-    assert "rank 2 of 3" in attempt(private, train("--steps", 5, "--output-dir", "run"), status=2)
+    fresh = train("--steps", 5, "--output-dir", "run")
+    assert f"whose checkpoint of step {STEPS} is on the node" in attempt(private[:2], fresh, status=2)
+    assert "rank 1 of 2" in attempt([private[0].parent / "new", private[2]], fresh, status=2)
     attempt(private, train("--steps", 5, "--output-dir", "run", "--overwrite"))
     assert first_steps(attempt(private[::-1], command())) == [5]
     assert not list(private[2].glob("run/checkpoint-[0-9]*"))

@@ -14,11 +14,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from jobs import ranks_in, read_checkpoint, read_numbers
+from jobs import accuracy_in, ranks_in, read_checkpoint, read_numbers
 from programs import TUTTI, Background, assert_line, mpirun, run
 
 TRAIN = [TUTTI, "train", "--log-interval", 1000]
 SLOW = ["--steps", 3000, "--stragglers", "0.5ms"]
+WITHOUT_DECAY = "--lr-schedule constant --weight-decay 0"
 REFUSED, FAILED = 2, 3
 
 
@@ -134,10 +135,7 @@ def noise(dice):
     "table, options",
     [
         (separate_classes, "--model 64,64"),
-        (
-            noise,
-            "--model none --loss squared --test-fraction 0.5 --lr 0.3 --lr-schedule constant --weight-decay 0",
-        ),
+        (noise, f"--model none --loss squared --test-fraction 0.5 --lr 0.3 {WITHOUT_DECAY}"),
     ],
 )
 def test_a_model_that_has_learned_has_not_diverged_although_its_test_loss_has_grown_tenfold(table, options):
@@ -154,6 +152,16 @@ def test_a_model_that_has_learned_has_not_diverged_although_its_test_loss_has_gr
         if losses["test_loss"] > 10 * losses["best_test_loss"]:
             return
     pytest.fail("no seed shows the case")
+
+
+def test_a_model_whose_loss_explodes_has_diverged_although_it_still_classifies():
+    dice = random.Random(17)
+    Path("table.csv").write_text(
+        "".join(f"{dice.gauss(3.5 * (row % 2), 1)},{row % 2}\n" for row in range(2000))
+    )
+    train(*"--data table.csv --model none --weight-decay 0 --steps 50 --output-dir run".split())
+    output = train("--resume", "run", "--steps", 200, "--lr", 1e7, status=FAILED)
+    assert "the model has diverged" in output and accuracy_in(output) > 90 and step("run") == 50
 
 
 def test_the_advised_command_is_quoted():

@@ -19,7 +19,8 @@ from jobs import SAME_COMMAND, Job, first_steps, hash_in, read_numbers, train, w
 from programs import TUTTI, is_long
 
 HELPERS = TUTTI.parent / "tests/programs"
-METHODS = ["bsp", "bsp+topk", "local:period=4+int4"]
+# With a codec, local SGD flushes its residuals at the last step, so an extended run would differ.
+METHODS = ["bsp", "bsp+topk", "local:period=4"]
 INTERVAL = 5
 ATTEMPTS = 5
 STEPS_OF_ATTEMPT = 4 * INTERVAL

@@ -53,16 +53,13 @@ void require_nothing_elsewhere(const std::string& run, const std::optional<Newes
   if (newest && newest->label.is_same_run(pointer->label) &&
       (has_damage || newest->label.position >= pointer->label.position))
     return;
-  base::fail<InvalidArgument>(
-      "the newest checkpoint of '{0}' is that of step {1} on the node {2}, but no rank of this job has "
-      "found it; include that node, or copy its directory to any node. To do without that checkpoint, "
-      "delete '{0}/{3}' on all nodes",
-      run, pointer->label.position.step, pointer->node, pointer_name);
+  throw_elsewhere(run, *pointer);
 }
 
 }  // namespace
 
-std::optional<Newest> find_newest(Communicator& world, const std::string& run, const CheckpointCheck& check) {
+std::optional<Newest> find_newest(Communicator& world, const std::string& run, const CheckpointCheck& check,
+                                  bool has_all_nodes) {
   CheckpointSearch own;
   collectives::agreed(world, [&] {
     if (world.rank() == 0) own = search(run, check);
@@ -88,7 +85,7 @@ std::optional<Newest> find_newest(Communicator& world, const std::string& run, c
   }
   collectives::agreed(world, [&] {
     if (newest) require_one_run(run, own.labels, *newest, node);
-    require_nothing_elsewhere(run, newest, !damage.empty());
+    if (has_all_nodes) require_nothing_elsewhere(run, newest, !damage.empty());
   });
   return newest;
 }

@@ -25,7 +25,11 @@ struct Newest {
 /// - all checkpoints are damaged, or the newest one is of a newer release
 /// - a node knows of a newer checkpoint on a node that is not part of the job
 /// - the nodes have checkpoints of two runs, of which neither was begun to overwrite the other
-std::optional<Newest> find_newest(Communicator& world, const std::string& run, const CheckpointCheck& check);
+///
+/// A worker that may still receive the model from other workers passes false for `has_all_nodes`, and checks
+/// the Pointer of its directory once it has joined them.
+std::optional<Newest> find_newest(Communicator& world, const std::string& run, const CheckpointCheck& check,
+                                  bool has_all_nodes = true);
 
 /// Returns the non-empty string of the lowest rank that has one. Unless that is rank 0, the string is
 /// prefixed with the rank and its node. Collective.

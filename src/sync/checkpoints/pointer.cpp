@@ -58,6 +58,14 @@ std::optional<Pointer> read_pointer(const std::filesystem::path& folder) {
   return Pointer::parse(std::string(*base::map_file(path)), fmt::format("'{}'", path));
 }
 
+void throw_elsewhere(const std::string& run, const Pointer& pointer) {
+  base::fail<InvalidArgument>(
+      "the newest checkpoint of '{0}' is that of step {1} on the node {2}, but no rank of this job has "
+      "found it; include that node, or copy its directory to any node. To do without that checkpoint, "
+      "delete '{0}/{3}' on all nodes",
+      run, pointer.label.position.step, pointer.node, pointer_name);
+}
+
 void update_pointer(const std::filesystem::path& folder, const Pointer& pointer) {
   std::error_code ignored;  // the write reports the cause
   const std::optional<Label> newest = read_label(folder / newest_name);

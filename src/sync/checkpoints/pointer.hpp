@@ -26,6 +26,9 @@ struct Pointer {
 /// Returns the pointer of a directory, if it has one. Throws if the pointer cannot be read.
 std::optional<Pointer> read_pointer(const std::filesystem::path& folder);
 
+/// Throws InvalidArgument that says that a job lacks the checkpoint to which the directory `run` points.
+[[noreturn]] void throw_elsewhere(const std::string& run, const Pointer& pointer);
+
 /// Writes the pointer, or removes an earlier one if the directory itself has the checkpoint. Throws
 /// SystemError.
 void update_pointer(const std::filesystem::path& folder, const Pointer& pointer);

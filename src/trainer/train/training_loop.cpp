@@ -118,6 +118,7 @@ State TrainingLoop::save_progress() const {
   progress.set_array("epoch", std::vector{epoch.totals.loss, epoch.totals.correct, epoch.totals.samples,
                                           epoch.seconds, epoch.waiting_seconds, epoch.steps});
   progress.set_real("seconds", now() - begin_);
+  progress.set_integer("run_number", setup_.output().run_number());
   progress.set_real("unsaved_seconds", timer_->unsaved_seconds());
   return progress;
 }
@@ -127,6 +128,7 @@ void TrainingLoop::load_progress(const State& progress) {
   synchronizer::load_array<double>(progress, "epoch", epoch);
   metrics_.set_open_epoch({{epoch[0], epoch[1], epoch[2]}, epoch[3], epoch[4], epoch[5]});
   begin_ = now() - progress.real("seconds");
+  setup_.output().raise_run_number(progress.integer("run_number"));
   timer_->set_unsaved_seconds(progress.real("unsaved_seconds"));
 }
 

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "checkpoints/pointer.hpp"
 #include "train/output/run_output.hpp"
 
 namespace tutti::train {
@@ -96,6 +97,13 @@ void throw_no_checkpoint(const std::string& run, const std::string& note) {
 FoundCheckpoint find_checkpoint(const std::string& run) {
   const std::string path = path_of_run(run);
   CheckpointSearch search = search_checkpoint(path);
+  const std::optional<checkpoints::Pointer> pointer = checkpoints::read_pointer(path);
+  if (pointer && search.damage.empty() &&
+      (!search.found || checkpoints::label_of(search.found->checkpoint).position < pointer->label.position))
+    base::fail<InvalidArgument>(
+        "the newest checkpoint of '{}' is that of step {} on the node {}; run the command there, or name the "
+        "file of an older checkpoint",
+        path, pointer->label.position.step, pointer->node);
   if (!search.found) {
     base::require(search.damage.empty(), "{}", search.damage);
     throw_no_checkpoint(path, note_on_partial(path));

@@ -50,7 +50,8 @@ std::string ModelKeeper::divergence(const State& checkpoint) const {
   const double lowest = lowest_loss_.value_or(loss);
   if (quality_->has_learned || loss <= diverged_ratio * lowest) return "";
   return fmt::format(
-      "its test loss is {:.4g}, above {} times the lowest one, {:.4g}, and it is hardly better than guessing",
+      "its test loss is {:.4g}, above {} times the lowest one, {:.4g}, and it does not fit its training data "
+      "either",
       loss, diverged_ratio, lowest);
 }
 

@@ -15,7 +15,8 @@ namespace tutti::train {
 /// What a test says about the model of the next checkpoint.
 struct ModelQuality {
   double test_loss = 0;
-  /// Whether the model is clearly better than a constant prediction, on the training or on the test samples.
+  /// Whether the model is clearly better than a constant prediction: on the training samples, or on the test
+  /// samples while its training loss has not exploded.
   bool has_learned = false;
 };
 

@@ -79,14 +79,30 @@ std::string agree_on_run(Communicator& world, const std::string& resume) {
   const std::string of_rank_0 = broadcast_string(world, run);
   agreed(world, [&] {
     if (world.rank() == 0) return;
-    const bool is_unknown_here =
-        is_in_run_folders(of_rank_0) && !std::filesystem::exists(base::status_of(of_rank_0));
+    const bool is_unknown_here = is_in_run_folders(of_rank_0) && !has_checkpoint(of_rank_0);
     run = of_rank_0 == resume || is_unknown_here ? of_rank_0 : path_of_run(resume);
     base::require(run == of_rank_0,
                   "the latest run is '{}' here, but '{}' on rank 0; name the run after --resume", run,
                   of_rank_0);
   });
   return run;
+}
+
+/// If neither the command nor the checkpoint has --keep, the user may have asked for every checkpoint that
+/// the directory has. Collective.
+void keep_present_checkpoints(Communicator& world, TrainOptions& options, Resumed& resumed) {
+  if (resumed.checkpoint.contains("options/--keep") || options.elastic) return;
+  std::uint64_t present = 0;
+  agreed(world, [&] {
+    if (std::ranges::count(options.inherited, "--keep") == 0) return;
+    const auto files = checkpoints::checkpoints_in(resumed.folder);
+    present = 1 + static_cast<std::uint64_t>(
+                      std::ranges::count_if(files, &checkpoints::CheckpointFile::is_named_by_step));
+  });
+  world.allreduce(present, Op::max, {.name = "present checkpoints"});
+  if (present <= options.keep) return;
+  options.keep = present;
+  resumed.options += fmt::format("{}--keep {}", resumed.options.empty() ? "" : " ", present);
 }
 
 /// Gives all ranks the checkpoint of rank `source`, but for the large parts, which stay there. Collective.
@@ -134,7 +150,8 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   const bool may_begin = on_any_rank(world, world.rank() == 0 && is_output);
   if (may_begin || restarted) await_earlier_attempt(world, run, environment);
 
-  const std::optional<checkpoints::Newest> newest = checkpoints::find_newest(world, run, upgrade_checkpoint);
+  const std::optional<checkpoints::Newest> newest =
+      checkpoints::find_newest(world, run, upgrade_checkpoint, /*has_all_nodes=*/!options.elastic);
   const auto warn = [&](const std::string& text) {
     if (world.rank() == 0 && !text.empty()) collectives::log_of(world)(base::Level::warning, "{}", text);
   };
@@ -164,6 +181,7 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
                     "from that of an undisturbed run",
                     resumed.path));
   resumed.options = inherit_options(world, options, run, resumed);
+  keep_present_checkpoints(world, options, resumed);
   resumed.restarted = restarted;
   return resumed;
 }

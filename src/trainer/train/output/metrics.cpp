@@ -73,15 +73,18 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
 }
 
 ModelQuality Metrics::quality(TrainingStepper& stepper, bool keeps_model) {
-  constexpr double share_of_guessing = 0.5;
   const Test& tested = test(stepper, keeps_model);
   const data::Dataset& train = setup_.replica().data().train;
-  const double good_loss = share_of_guessing * baseline_loss(train, setup_.options().loss == "squared");
-  // A few confident mistakes can dominate the loss of a good classifier.
-  const bool passes_test = setup_.replica().classification()
-                               ? 1 - tested.accuracy < share_of_guessing * baseline_error(train)
-                               : tested.loss < good_loss;
-  return {tested.loss, passes_test || recent_loss_.value_or(good_loss) < good_loss};
+  const double baseline = baseline_loss(train, setup_.options().loss == "squared");
+  // Both errors are relative to those of a constant prediction. A classifier is tested by its error rate,
+  // since a few confident mistakes can dominate its loss.
+  const double training_error = recent_loss_.value_or(baseline) / baseline;
+  const double test_error = setup_.replica().classification() ? (1 - tested.accuracy) / baseline_error(train)
+                                                              : tested.loss / baseline;
+  constexpr double fitted = 0.5;
+  constexpr double accurate = 0.25;
+  constexpr double exploded = 100;
+  return {tested.loss, training_error < fitted || (test_error < accurate && training_error < exploded)};
 }
 
 std::uint64_t Metrics::replica_hash() {

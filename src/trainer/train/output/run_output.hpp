@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -75,6 +76,11 @@ class RunOutput {
   /// the model of another run in this folder. Rank 0 chooses only the name of a new folder in `run_folders`.
   /// Collective.
   void share(Communicator& world, const TrainOptions& options, const std::optional<Resumed>& resumed);
+
+  /// The workers of an elastic run pass their run number on, so that their checkpoints can be compared.
+  std::uint64_t run_number() const { return run_.position.run_number; }
+
+  void raise_run_number(std::uint64_t number) { run_.position.run_number = std::max(run_number(), number); }
 
   /// Call on every rank with the test of each checkpoint; rescue() needs it too.
   void note_test(const ModelQuality& quality);
