@@ -57,9 +57,10 @@ def train_one_epoch():
 def save_checkpoint(parts, step):
     checkpoint = directory / f"step-{step}"
     checkpoint.mkdir(parents=True, exist_ok=True)
-    with open(checkpoint / f"rank-{rank}.pt", "wb") as file:
+    with open(checkpoint / f"rank-{rank}.new", "wb") as file:
         torch.save({name: part.state_dict() for name, part in parts.items()}, file)
         os.fsync(file)
+    os.replace(file.name, checkpoint / f"rank-{rank}.pt")  # the step may have been saved before
     distributed.barrier()  # all ranks have saved
     (checkpoint / "complete").touch()
     for other in directory.glob("step-*"):

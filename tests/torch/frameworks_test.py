@@ -200,6 +200,20 @@ def test_the_only_checkpoint_of_the_trainer_survives_a_kill(tmp_path, moment, fi
     assert len(list(tmp_path.iterdir())) == 1
 
 
+@pytest.mark.long("torch-frameworks")
+def test_the_trainer_keeps_the_files_that_a_program_adds_to_its_checkpoints(tmp_path):
+    def body(rank):
+        set_variables(rank)
+        fit_trainer(tmp_path, saves_at=14)
+
+    added = tmp_path / "checkpoint-14/notes.txt"
+    added.parent.mkdir()
+    added.write_text("mine")
+    for _ in ("the directory is incomplete", "it has a complete checkpoint"):
+        run_ranks(2, body)
+        assert added.read_text() == "mine" and (added.parent / "trainer_state.json").exists()
+
+
 def test_the_trainer_with_bsp_has_its_own_result_and_with_local_says_what_it_changes(tmp_path):
     def fit(*callbacks, **arguments):
         model = gpt()
@@ -463,6 +477,7 @@ def test_the_only_checkpoint_of_lightning_survives_a_kill(tmp_path):
 
     run_ranks(2, killed, killed=[0])
     assert torch.load(tmp_path / "last.ckpt")["global_step"] == 5
+    assert [each.name for each in tmp_path.iterdir() if "ckpt" in each.name] == ["last.ckpt"]
     run_ranks(2, resumed)
 
 

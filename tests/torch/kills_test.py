@@ -86,6 +86,19 @@ def test_the_training_loop_repeats_the_epoch_that_was_not_saved(tmp_path, two_ep
     assert [each.name for each in tmp_path.iterdir()] == ["step-256"]
 
 
+def test_an_interrupted_second_save_of_a_step_leaves_the_first(tmp_path):
+    def body(_):
+        sys.argv[1:] = str(tmp_path), "1"
+        distributed.init_process_group = distributed.destroy_process_group = lambda *_: None
+        example = runpy.run_path(ROOT / "examples/pytorch/training_loop.py")
+        with pytest.raises(AttributeError):  # this fails after the file has been opened
+            example["save_checkpoint"]({"model": None}, example["sync"].step)
+        [file] = tmp_path.glob(f"step-*/rank-{distributed.get_rank()}.pt")
+        assert "model" in torch.load(file)
+
+    run_ranks(2, body)
+
+
 def test_the_training_loop_resumes_if_only_one_node_has_marked_its_checkpoint(tmp_path, two_epochs):
     run = functools.partial(run_example, "training_loop.py", [tmp_path / "a", tmp_path / "b"])
     run(1)

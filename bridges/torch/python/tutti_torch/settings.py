@@ -8,7 +8,7 @@ import numbers
 import pathlib
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import nn
@@ -22,6 +22,11 @@ def _spelled(value: object) -> str:
     if isinstance(value, bool):
         return "on" if value else "off"
     return ",".join(map(_spelled, value)) if isinstance(value, tuple) else str(value)
+
+
+def _resolved(setting: str) -> str:
+    """Returns a setting with all its defaults written out."""
+    return engine.stored_setting(engine.State({"setting": setting}))
 
 
 def _default_of(option: engine.Option) -> bool | int | float | str | None:
@@ -79,6 +84,12 @@ def _items(values: object) -> tuple[object, ...]:
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Setting:
     _entry: ClassVar[engine.CatalogEntry]
+    _passed: ClassVar[frozenset[str]] = frozenset()  # each instance has the keywords of its constructor here
+
+    def __new__(cls, **keywords: object) -> Any:
+        setting = super().__new__(cls)
+        object.__setattr__(setting, "_passed", frozenset(keywords))
+        return setting
 
     def _options(self) -> list[tuple[engine.Option, str]]:
         return [(option, option.name.replace("-", "_")) for option in self._entry.options]
@@ -97,15 +108,33 @@ class _Setting:
             if value is not None and not _has_type(option, value):
                 raise TypeError(f"{type(self).__name__}: {field}={value!r}; expected {_type_of(option)}")
 
-    def __str__(self) -> str:
+    def _spec(self, written_defaults: Iterable[str] = ()) -> str:
         parts = [self._entry.name]
         for option, field in self._options():
             value = getattr(self, field)
             if option.name == "fragments" and isinstance(value, tuple):
                 value = len(value)
-            if value is not None and value != _default_of(option):
+            if value is not None and (value != _default_of(option) or field in written_defaults):
                 parts.append(f"{option.name}={_spelled(value)}")
         return ":".join(parts)
+
+    def _means_the_same(self, spec: str) -> bool:
+        """Whether a new run does the same with `spec` as with the options that differ from their defaults."""
+        method = "bsp+" if isinstance(self, Codec) else ""
+        try:
+            return _resolved(method + spec) == _resolved(method + self._spec())
+        except ValueError:
+            return False
+
+    def __str__(self) -> str:
+        # A resumed run keeps the stored value of an omitted option, so a default that the program has passed
+        # is written out. The exceptions are options that do not apply, or that would change another default.
+        defaults = [
+            field
+            for option, field in self._options()
+            if field in self._passed and getattr(self, field) == _default_of(option)
+        ]
+        return self._spec([field for field in defaults if self._means_the_same(self._spec([field]))])
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -369,9 +369,10 @@ class State:
         try:
             if self._is_follower:
                 state = {**state, "run": self._header.to_json(), "outer optimizer": {}}
+            if "run" in state:  # a newer version may have other keys
+                state = upgraded(state)
             if missing := [key for key in ("step", "run", "scheduler") if key not in state]:
                 raise ValueError(f"it lacks {missing}")
-            state = upgraded(state)
             header = Header.of(state)
             step = int(state["step"])
             if step < 0:

@@ -64,16 +64,26 @@ def _saving_checkpoint(training: Training, trainer: Any) -> Iterator[None]:
         yield
         return
     checkpoint = pathlib.Path(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
-    if trainer.args.should_save:  # a step can be saved twice, such as at a stop and at the end of its epoch
-        with contextlib.suppress(FileNotFoundError):  # it is new, or another node has moved it
+    # A step can be saved twice, such as at a stop and at the end of its epoch.
+    if trainer.args.should_save and (checkpoint / "trainer_state.json").exists():
+        with contextlib.suppress(FileNotFoundError):  # another node has moved it
             checkpoint.rename(checkpoint.with_name(f"{_REPLACED}{uuid.uuid4().hex}-{checkpoint.name}"))
     trainer.accelerator.wait_for_everyone()
     checkpoint.mkdir(parents=True, exist_ok=True)
     torch.save(training.sync.state_dict(), _state_file(str(checkpoint)))
     yield
     if trainer.args.should_save:
-        for replaced in checkpoint.parent.glob(f"{_REPLACED}*"):
-            shutil.rmtree(replaced, ignore_errors=True)
+        _remove_replaced(checkpoint)
+
+
+def _remove_replaced(checkpoint: pathlib.Path) -> None:
+    """Deletes the checkpoints that were set aside, except for files that the program has added to them."""
+    for replaced in checkpoint.parent.glob(f"{_REPLACED}*"):
+        for file in replaced.glob("*") if replaced.name.endswith(checkpoint.name) else ():
+            with contextlib.suppress(FileNotFoundError):  # another node does the same
+                if not (checkpoint / file.name).exists():
+                    file.rename(checkpoint / file.name)
+        shutil.rmtree(replaced, ignore_errors=True)
 
 
 @contextlib.contextmanager

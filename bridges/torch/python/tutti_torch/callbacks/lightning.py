@@ -3,12 +3,13 @@
 import contextlib
 import functools
 import math
-import os
+import pathlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch import distributed
 
+from .._backend.values import short_hash
 from .._sync.state_format import StateDict
 from ..membership import Membership
 from ..settings import Codec, Method
@@ -31,8 +32,11 @@ def _save_atomically(save: Callable[..., None], checkpoint: StateDict, path: Any
     if "://" in str(path):  # not a local file
         save(checkpoint, path, **options)
     else:
-        save(checkpoint, f"{path}.partial", **options)
-        os.replace(f"{path}.partial", path)
+        target = pathlib.Path(path).expanduser()
+        # Lightning would take a leftover with a similar name for a checkpoint.
+        temporary = target.with_name(f".{short_hash(target.name)}.partial")
+        save(checkpoint, temporary, **options)
+        temporary.replace(target)
 
 
 def _adapt_lightning(training: Training, trainer: Any) -> None:
