@@ -124,9 +124,9 @@ class Run(Job):
             )
 
     def rank_0(self):
-        """Rank 0 is the process that has the file of metrics locked."""
+        """Rank 0 is the process that has the output directory locked."""
         return self.wait_until(
-            lambda: [number for number in self.living() if self.has_open(number, "metrics.jsonl")], "rank 0"
+            lambda: [number for number in self.living() if self.has_open(number, ".lock")], "rank 0"
         )[0]
 
     def other_rank(self):

@@ -8,6 +8,8 @@ import re
 import pytest
 from programs import BUILD, CONFIG, run
 
+pytestmark = pytest.mark.long("growth")
+
 
 def instructions(setting, tensors, uncompressed):
     output = run(
@@ -17,7 +19,6 @@ def instructions(setting, tensors, uncompressed):
     return int(re.search(r"I\s+refs:\s+([\d,]+)", output)[1].replace(",", ""))
 
 
-@pytest.mark.long("growth")
 @pytest.mark.skipif("AVX3" in CONFIG.simd_only, reason="Valgrind has no AVX-512; use the preset ci")
 @pytest.mark.parametrize("uncompressed", [2, 10**6], ids=["many buckets", "few buckets"])
 @pytest.mark.parametrize("codec", ["int4", "topk", "powersgd"])  # one for each kind of aggregation

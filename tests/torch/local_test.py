@@ -210,7 +210,7 @@ def test_the_engine_decides_from_facts_whether_auto_may_return_to_bsp():
             model = create()
             with synchronize(model, make(model.parameters()), method, **facts) as sync:
                 run = sync._run
-                found = run.method, run.traits.may_return_to_bsp, bool(run.replica._step_counts)
+                found = run.method, run.own_engine.traits().may_return_to_bsp, bool(run.replica._step_counts)
                 assert found == (method, may_return, lists_step_counts), (make, facts)
 
     run_ranks(2, body)
@@ -226,7 +226,7 @@ def test_a_state_of_auto_with_other_options_resumes_from_replica_0_and_says_so()
             train(model, optimizer, range(3))
             state = sync.state_dict()
         logging.getLogger("tutti").addFilter(lambda record: lines.append(record.getMessage()))
-        with synchronize(model, optimizer, "auto", scales_loss=True) as sync:
+        with synchronize(model, optimizer, "auto:back-to-bsp=auto", scales_loss=True) as sync:
             sync.load_state_dict(state)
             model(torch.ones(1, 8))
             assert (sync.step, sync.plan) == (3, "local:period=8")

@@ -49,7 +49,7 @@ def test_a_checkpoint_and_its_export():
     )
     assert (
         state["test_loss"].dtype == np.float64
-        and state["options/--codec"] == "int4"
+        and state["options/--codec"] == "int4:block=64:feedback=on:rounding=nearest"
         and json.loads(state["data_format"])
     )
     assert len({state[f"rank/{rank}/optimizer/velocity"].tobytes() for rank in range(3)}) == 3

@@ -40,6 +40,7 @@ State write_run(const std::string& folder, const std::string& flag = "--lr",
   State checkpoint = search_checkpoint(folder).found.value().checkpoint;
   checkpoint.set("options/" + flag, value);
   checkpoint.set_integer("step", checkpoint.integer("step") + 1);
+  checkpoint.set_integer("run_number", std::uint64_t{1} << 62);  // all directories have the same run
   checkpoint.save(folder + "/checkpoint.tutti");
   return checkpoint;
 }
