@@ -234,7 +234,7 @@ def test_a_state_of_auto_with_other_options_resumes_from_replica_0_and_says_so()
         return lines
 
     [line], other_lines = run_ranks(2, body)
-    assert "at step 3 from the model of replica 0" in line and "with auto:back-to-bsp=off" in line
+    assert "at step 3 from the model of replica 0" in line and "of 'auto:back-to-bsp=off:" in line
     assert not other_lines
 
 
