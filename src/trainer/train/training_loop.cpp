@@ -82,7 +82,10 @@ void TrainingLoop::test_and_save_alone() {
 /// failed now. Every member has that model, and stays until its folder has the model too.
 void TrainingLoop::secure_final_model() {
   const std::string& folder = setup_.options().output_dir;
-  const auto is_saved = [&] { return step_ == 0 || has_final_checkpoint(folder, step_); };
+  bool has_seen_model = step_ == 0;  // a later read error does not undo that
+  const auto is_saved = [&] {
+    return has_seen_model = has_seen_model || has_final_checkpoint(folder, step_);
+  };
   constexpr double wait_after_signal = 10;  // seconds; batch systems usually kill 30 s after their signal
   const auto& has_signal = setup_.environment().stop_requested;
   const auto wait_until = [&](const auto& condition) {
