@@ -131,12 +131,12 @@ Subcommand describe_registry() {
   const auto o = std::make_shared<RegistryArguments>();
   return {
       .options =
-          {{"--listen", &o->server.address.host, "ADDRESS",
-            "Listen on this address, or * for all addresses. Clients on other nodes require --secret-file"},
+          {{"--listen", &o->server.address.host, "ADDRESS", "Listen on this address, or * for all addresses"},
            {"--port", &o->server.address.port, "PORT", "Listen on this port; 0 selects a free one"},
            {"--secret-file", &o->server.secret_file, "FILE",
-            "Encrypt the connections, and accept only clients that have the same secret of at least 16 "
-            "bytes. Create the file with: head -c 32 /dev/urandom | base64 > FILE"},
+            "Encrypt the connections, and accept only clients that have the secret in this file, of at least "
+            "16 bytes. By default, clients need TUTTI_SECRET_FILE or your default secret, "
+            "~/.config/tutti/secret. With off, all users of this node are accepted"},
            {"--alpha", &o->merge.alpha, "WEIGHT",
             "Merge an uploaded model into the shared model with this weight, at most 1, if the upload is not "
             "stale"},

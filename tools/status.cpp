@@ -166,7 +166,7 @@ Subcommand describe_status() {
                   {"--json", &o->as_json, "", "Print a JSON object instead of the table"},
                   {"--timeout", &o->timeout, "SECONDS", "Wait this many seconds for the workers to answer"}},
       .notes =
-          "Run this command on a node that can reach the workers, and with the same TUTTI_SECRET_FILE as "
+          "Run this command on a node that can reach the workers, and with the same secret as "
           "the\n"
           "run. The command does not change the run. Its output calls a worker a member.\n"
           "\n"

@@ -40,14 +40,14 @@ void test_server(const Input& input) {
       check(false, "the log is JSON");
     }
   });
-  const registry::Server running(shared, {});
+  const registry::Server running(shared, {.secret_file = "off"});
   std::size_t model_size = 0;
   for (auto step = input.steps.begin(); step != input.steps.end();) {
     std::string bytes;
     do {
       bytes += wire_bytes(*step);
     } while (++step != input.steps.end() && step->action % actions != reconnect);
-    const auto stream = call(running.address(), registry::make_credentials("", ""), {});
+    const auto stream = call(running.address(), registry::make_credentials("off", ""), {});
     check(stream != nullptr, "the registry keeps serving");
     send(stream->socket(), bytes);
     finish(stream->socket());
@@ -63,7 +63,7 @@ void test_client(const Input& input) {
   net::Socket listener = listen_on_loopback();
   const net::Address address = listener.local();
   const auto answering = std::async(std::launch::async, [&] {
-    const auto stream = accept_one(std::move(listener), registry::make_credentials("", ""), has_ended);
+    const auto stream = accept_one(std::move(listener), registry::make_credentials("off", ""), has_ended);
     if (!stream) return;
     std::string bytes;
     for (const Step& step : input.steps) bytes += wire_bytes(step);
@@ -73,7 +73,7 @@ void test_client(const Input& input) {
   const std::vector<float> parameters(3);
   try {
     // The time limit is too short for a second connection.
-    registry::Client job({.address = address, .name = "job", .timeout = Seconds(0.04)});
+    registry::Client job({.address = address, .secret_file = "off", .name = "job", .timeout = Seconds(0.04)});
     job.join({{"model", "m"}}, parameters);
     for (int round = 0; round < 2; ++round) {
       const registry::ModelVersion model = job.pull();

@@ -281,7 +281,7 @@ def test_launcher_variables_that_are_incomplete_or_contradictory_are_refused(var
         "TUTTI_PORTS=1-70000",
         "TUTTI_ADDRESS=host:80",
         "TUTTI_HOST_TIMEOUT=0",
-        "TUTTI_ENCRYPT=on",
+        "TUTTI_ENCRYPT=always",
         "TUTTI_CONNECTIONS=65",
     ],
 )
@@ -514,7 +514,7 @@ def test_only_ranks_with_the_secret_get_in():
             for file in ("", write_secret(hosts, "other"))
         ]
         for stranger in strangers:
-            assert stranger.status() == 2 and "TUTTI_SECRET_FILE" in stranger.output
+            assert stranger.status() == 2 and "it has a different secret" in stranger.output
         require_completed([first, hosts.start_rank(1, *SHORT_RUN, TUTTI_SECRET_FILE=secret)])
 
 

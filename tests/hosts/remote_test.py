@@ -241,7 +241,7 @@ def test_etcd_with_certificates_and_a_password(hosts):
     refuses("ETCDCTL_USER", **trusted)
     refuses("ETCDCTL_USER", **trusted, ETCDCTL_USER="root:hunter3")
     process = run.add(2, **trusted, ETCDCTL_USER="root:hunter2")
-    assert process.status() == 0 and "TUTTI_SECRET_FILE is not set" in process.output, process.output
+    assert process.status() == 0, process.output
 
 
 @long

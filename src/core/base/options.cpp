@@ -131,9 +131,8 @@ NetworkOptions NetworkOptions::from_environment(bool reads_gloo) {
           address);
   options.secret_file = variables.text("TUTTI_SECRET_FILE", "");
   options.encrypts = variables.flag("TUTTI_ENCRYPT", true);
-  const bool demands_encryption = variables.text("TUTTI_ENCRYPT", "") == "on";
-  require(!demands_encryption || !options.secret_file.empty(),
-          "TUTTI_ENCRYPT=on needs a key: set TUTTI_SECRET_FILE to a file that all ranks can read");
+  require(variables.text("TUTTI_ENCRYPT", "") != "on" || options.secret_file != "off",
+          "TUTTI_ENCRYPT=on needs a secret, but TUTTI_SECRET_FILE is 'off'; unset one of them");
   const std::string timeout = variables.text("TUTTI_HOST_TIMEOUT", "120");
   double seconds = 0;
   // Linux itself gives up a connection after 924 s of retransmissions.

@@ -48,11 +48,12 @@ constexpr auto network_variables = std::to_array<VariableInfo>({
     {"TUTTI_MPI", "on",
      "With off, a job that mpirun or srun has started does not use MPI, and connects by TCP. Under mpirun on "
      "several nodes, you must then set MASTER_ADDR."},
-    {"TUTTI_SECRET_FILE", "no authentication and no encryption",
+    {"TUTTI_SECRET_FILE", "~/.config/tutti/secret, unless the launcher or a private store admits the ranks",
      "The path of a file with a secret. Only processes that have the same secret can join the job, and their "
-     "connections use TLS."},
-    {"TUTTI_ENCRYPT", "on if there is a secret",
-     "With off, the secret only authenticates the ranks, and the data is sent unencrypted."},
+     "connections use TLS. With off, the job has no secret, and may admit anybody who can reach it."},
+    {"TUTTI_ENCRYPT", "on with TUTTI_SECRET_FILE; with the default secret, on if a node has a public address",
+     "With off, the secret only authenticates the ranks, and the data is sent unencrypted. With on, the data "
+     "is encrypted under every launcher, with the default secret unless TUTTI_SECRET_FILE names another."},
 });
 
 constexpr auto timeout_variables = std::to_array<VariableInfo>({
@@ -85,6 +86,8 @@ constexpr auto diagnostic_variables = std::to_array<VariableInfo>({
 constexpr auto file_variables = std::to_array<VariableInfo>({
     {"TUTTI_DATA_DIR", "the directories of Debian's packages",
      "The directory in which 'tutti train' looks for the subdirectories fashion-mnist and fortunes."},
+    {"XDG_CONFIG_HOME", "~/.config",
+     "The parent of the directory with the default secret, $XDG_CONFIG_HOME/tutti/secret."},
     {"XDG_CACHE_HOME", "~/.cache",
      "The parent of tutti's cache directory, $XDG_CACHE_HOME/tutti. The cache holds tuning profiles, and the "
      "Python environments that scripts/setup installs."},

@@ -47,7 +47,10 @@ Network connect_encrypted(const Job& job) {
   std::string problem = "MPI does not use an IP network here, so name one by TUTTI_INTERFACE";
   if (job.may_use_own_network()) {
     problem.clear();
-    if (Network network = connect_by_tcp(job, problem); network.transport) return network;
+    if (Network network = connect_by_tcp(job, problem); network.transport) {
+      network.is_encrypted = true;
+      return network;
+    }
   }
   base::fail<base::AgreedError>(
       "with TUTTI_SECRET_FILE, messages between nodes are encrypted, which needs TCP: {}; or set "
@@ -55,13 +58,19 @@ Network connect_encrypted(const Job& job) {
       problem);
 }
 
+bool encrypts_without_mpi(const Job& job) {
+  return job.connections() && job.connections()->watch().connector().encrypts();
+}
+
 }  // namespace
 
 Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_tcp, const base::Log& log) {
   if (job.watch() && job.watch()->connector().encrypts() && !job.has_one_node())
     return connect_encrypted(job);
-  Network network{
-      .transport = job.make_world_transport(), .connections = job.connections(), .uses_mpi = job.uses_mpi()};
+  Network network{.transport = job.make_world_transport(),
+                  .connections = job.connections(),
+                  .uses_mpi = job.uses_mpi(),
+                  .is_encrypted = encrypts_without_mpi(job)};
   if (!allows_tcp || !job.watch() || !job.may_use_own_network()) return network;
   network.costs = job.measure_network(*network.transport, sites);
   if (!network.costs.slowest()) return network;
@@ -94,8 +103,10 @@ Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_t
 
 Network connect_group(const Job& group, const EnclosingJob& enclosing) {
   const Job& job = enclosing.job;
-  Network tcp{.transport = group.make_world_transport(), .connections = group.connections()};
-  if (tcp.is_encrypted() && !group.has_one_node()) return tcp;
+  Network tcp{.transport = group.make_world_transport(),
+              .connections = group.connections(),
+              .is_encrypted = encrypts_without_mpi(group)};
+  if (tcp.is_encrypted && !group.has_one_node()) return tcp;
   // The group has connections on the network that leads to its store, which need not be the job's.
   const bool may_use_tcp =
       enclosing.prefers_tcp && group.any_watch()->outside_address() == job.any_watch()->outside_address();
@@ -119,7 +130,7 @@ Network connect_group(const Job& group, const EnclosingJob& enclosing) {
 NetworkInfo describe_network(const Job& job, const Network& network, const EnclosingJob* enclosing) {
   NetworkInfo info;
   info.transport = job.size() == 1 ? "none" : network.connections ? "TCP" : "MPI";
-  if (network.is_encrypted()) info.transport += " with TLS";
+  if (network.is_encrypted) info.transport += " with TLS";
   if (job.has_one_node()) return info;
   if (job.any_watch() != nullptr) info.address = job.any_watch()->outside_address();
   const Job& with_mpi = enclosing != nullptr ? enclosing->job : job;

@@ -20,8 +20,9 @@ struct Network {
 
   bool uses_mpi = false;  ///< whether `transport` sends any messages by MPI
 
-  /// Whether messages between nodes are encrypted, so that nothing else may carry gradients between them.
-  bool is_encrypted() const { return connections && connections->watch().connector().encrypts(); }
+  /// Whether a rank encrypts its messages between nodes, so that nothing else may carry gradients between
+  /// them.
+  bool is_encrypted = false;
 };
 
 /// Connects all ranks of a job. Collective.

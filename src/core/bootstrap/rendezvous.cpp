@@ -324,12 +324,12 @@ class RendezvousClient {
  public:
   /// `find` returns the newest invitation, or nothing if there is none yet. `advice` says what to check if
   /// rank 0 cannot be reached.
-  RendezvousClient(const Participant& participant, std::function<std::optional<Invitation>()> find,
-                   std::string advice)
+  RendezvousClient(const Participant& participant, net::Credentials credentials,
+                   std::function<std::optional<Invitation>()> find, std::string advice)
       : participant_(participant),
         find_(std::move(find)),
         advice_(std::move(advice)),
-        credentials_(net::Credentials::create(participant.options)) {}
+        credentials_(std::move(credentials)) {}
 
   net::AddressBook run() {
     RendezvousDeadline deadline(participant_, poller_.now());
@@ -390,9 +390,9 @@ class RendezvousClient {
   void advance_dial() {
     stream_ = dial_->advance(poller_);
     if (dial_->failure() == net::Dial::Failure::credentials) {
-      // Secrets are compared before tokens, so at a guessed port this may be another job.
-      base::require(has_guessed_ports_, "rank {} on {} cannot join rank 0 at {}", participant_.rank,
-                    base::host_name(), dial_->problem());
+      // If only one end has a secret, the listener at a guessed port may be another job.
+      base::require(has_guessed_ports_ && !dial_->has_met_own_job(), "rank {} on {} cannot join rank 0 at {}",
+                    participant_.rank, base::host_name(), dial_->problem());
       other_secret_ = dial_->problem();
     }
     if (dial_->failures() > 0) next_lookup_ = std::min(next_lookup_, poller_.now() + lookup_interval_);
@@ -521,6 +521,16 @@ std::string token_of(const std::string& job) {
   return token;
 }
 
+net::Credentials credentials_at(const MeetingPoint& point, const base::NetworkOptions& options) {
+  using Secrecy = MeetingPoint::Secrecy;
+  if (point.secrecy == Secrecy::private_port) return net::Credentials::create(options);
+  net::Credentials credentials =
+      net::Credentials::create_with_secret(options, point.secrecy == Secrecy::random ? point.job : "");
+  if (credentials.key && !point.job.empty())
+    credentials.key->name = static_cast<std::uint32_t>(base::hash_string(point.job)) | 1U;
+  return credentials;
+}
+
 /// Listens on the first free port of a meeting point.
 net::Socket listen_at(const std::string& host, const std::vector<std::uint16_t>& ports) {
   std::string problem;
@@ -543,14 +553,15 @@ net::Socket listen_at(const std::string& host, const std::vector<std::uint16_t>&
 net::AddressBook rendezvous_through_store(const Participant& participant, const Rendezvous& store,
                                           const std::string& common_host) {
   if (participant.size == 1) return alone();
+  const base::NetworkOptions& options = participant.options;
+  net::Credentials credentials = net::Credentials::create(options);
   if (participant.rank != 0)
     return RendezvousClient(
-               participant, [&] { return read_invitation(store.get(invitation_key), common_host); },
+               participant, std::move(credentials),
+               [&] { return read_invitation(store.get(invitation_key), common_host); },
                "check that it was started, and that the firewall admits TUTTI_PORTS; TUTTI_INTERFACE selects "
                "its network")
         .run();
-  const base::NetworkOptions& options = participant.options;
-  net::Credentials credentials = net::Credentials::create(options);
   net::Contact self = net::Contact::of_this_process();
   const std::string route = common_host.empty() ? "" : net::outside_address_towards(common_host);
   net::Socket endpoint = self.listen(participant.is_single_host ? "127.0.0.1" : route, options);
@@ -570,11 +581,11 @@ net::AddressBook rendezvous_at(const Participant& participant, const MeetingPoin
           ? "check that it was started there, and the firewall; MASTER_ADDR names its node, and TUTTI_PORTS "
             "chooses the ports"
           : "check MASTER_ADDR and MASTER_PORT, that rank 0 was started there, and the firewall";
+  net::Credentials credentials = credentials_at(point, participant.options);
   if (participant.rank != 0)
     return RendezvousClient(
-               participant, [&] { return invitation; }, advice)
+               participant, std::move(credentials), [&] { return invitation; }, advice)
         .run();
-  net::Credentials credentials = net::Credentials::create(participant.options);
   credentials.token = invitation.token;
   // A name may have another address on other hosts, or none yet. Only a loopback address is certain.
   const bool is_loopback_only =

@@ -70,6 +70,12 @@ struct MeetingPoint {
   std::vector<std::uint16_t> ports;
   /// Identifies the job. Processes with different ones ignore each other. May be empty if there is one port.
   std::string job = {};
+  /// Who besides the launcher can know `job`. A job that others could guess needs the default secret.
+  enum class Secrecy : std::uint8_t {
+    guessable,
+    random,        ///< others can still wait at the ports, so the job ID serves as the secret
+    private_port,  ///< the ID is random, and the launcher holds the port, so the token is enough
+  } secrecy = Secrecy::guessable;
 };
 
 /// Meets the others at the host of rank 0. Collective. Throws as rendezvous_through_store().

@@ -161,6 +161,15 @@ std::vector<std::uint16_t> meeting_ports(const Launcher& launcher, const base::N
   return ports;
 }
 
+MeetingPoint::Secrecy secrecy_of(const Launcher& launcher) {
+  if (launcher.kind == Launcher::Kind::tutti) return MeetingPoint::Secrecy::private_port;
+  // Open MPI's mpirun passes 128 random bits to the ranks of each job, and they are part of the job ID.
+  const std::string key = base::environment("OMPI_MCA_orte_precondition_transports").value_or("");
+  const bool is_random =
+      launcher.kind == Launcher::Kind::open_mpi && !key.empty() && launcher.job.ends_with(key);
+  return is_random ? MeetingPoint::Secrecy::random : MeetingPoint::Secrecy::guessable;
+}
+
 }  // namespace
 
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log,
@@ -197,7 +206,8 @@ std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit
     const std::string group = launcher.kind == Launcher::Kind::torchrun && !launcher.job.empty()
                                   ? fmt::format("{} at {}", launcher.job, launcher.master_port)
                                   : launcher.job;
-    const MeetingPoint point{launcher.master_host, meeting_ports(launcher, participant.options), group};
+    const MeetingPoint point{launcher.master_host, meeting_ports(launcher, participant.options), group,
+                             secrecy_of(launcher)};
     return std::make_unique<TcpJob>(rendezvous_at(participant, point), participant);
   }
   StoreClient store({launcher.master_host, launcher.master_port}, participant.timeout, log);

@@ -1,5 +1,5 @@
-tutti_layer(net SOURCES addresses.cpp handshake.cpp ports.cpp socket.cpp stream.cpp tls.cpp)
-# OpenSSL is optional. Without it, jobs cannot use a secret, and a registry accepts clients of the same machine only.
+tutti_layer(net SOURCES addresses.cpp handshake.cpp ports.cpp secret.cpp socket.cpp stream.cpp tls.cpp)
+# OpenSSL is optional. Without it, jobs that need a secret run only with TUTTI_SECRET_FILE=off.
 if(TUTTI_HAVE_OPENSSL)
   target_link_libraries(tutti_net PRIVATE OpenSSL::SSL)
 endif()

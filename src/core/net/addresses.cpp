@@ -15,6 +15,7 @@
 #include <memory>
 #include <numeric>
 #include <optional>
+#include <span>
 #include <sstream>
 
 #include "base/error.hpp"
@@ -145,6 +146,26 @@ bool is_loopback(const std::string& host) {
   const InterfaceAddress address{.name = {}, .host = host};
   return host == "localhost" ||
          (!ip_bytes_of(host).empty() && (address.matches("127.0.0.0/8") || address.matches("::1")));
+}
+
+bool is_public(const std::string& host) {
+  // An IPv6 address may end with the name of an interface, and may wrap an IPv4 address.
+  InterfaceAddress address{.name = {}, .host = host.substr(0, host.find('%'))};
+  if (address.matches("::ffff:0:0/96"))
+    address.host =
+        fmt::format("{}", fmt::join(std::span<const unsigned char>(ip_bytes_of(address.host)).last(4), "."));
+  if (is_loopback(address.host)) return false;
+  constexpr std::array private_networks{"10.0.0.0/8",     "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10",
+                                        "169.254.0.0/16", "fc00::/7",      "fe80::/10"};
+  return std::ranges::none_of(private_networks, [&](const char* each) { return address.matches(each); });
+}
+
+bool crosses_public_network(const std::vector<Contact>& group) {
+  const auto is_elsewhere = [&](const Contact& each) { return each.stack != group.front().stack; };
+  const auto has_public_address = [](const Contact& each) {
+    return std::ranges::any_of(each.hosts, is_public);
+  };
+  return std::ranges::any_of(group, is_elsewhere) && std::ranges::any_of(group, has_public_address);
 }
 
 std::string outside_address_towards(const std::string& host) {

@@ -48,6 +48,14 @@ struct Contact {
 /// Whether a host is a numeric loopback address, or "localhost". Other names are not looked up.
 bool is_loopback(const std::string& host);
 
+/// Whether packets to a host may cross the Internet. That is false for loopback, link-local and private
+/// addresses (RFC 1918, RFC 6598 and RFC 4193). A name other than "localhost" counts as public, because it is
+/// not looked up, so that all ranks get the same answer.
+bool is_public(const std::string& host);
+
+/// Whether the processes of a group span several hosts, and one of them has a public address.
+bool crosses_public_network(const std::vector<Contact>& group);
+
 /// Returns the address of this host from which it reaches another one. Empty if the name does not resolve, if
 /// there is no route, or if the route stays on loopback, as it does for a host's own name on Debian.
 std::string outside_address_towards(const std::string& host);

@@ -10,11 +10,24 @@
 
 #include "base/error.hpp"
 #include "base/fork.hpp"
+#include "net/addresses.hpp"
+#include "net/secret.hpp"
 
 namespace tutti::net {
 namespace {
 
 enum class Verdict : std::uint8_t { welcome, needs_secret, has_no_secret, other_encryption, other_version };
+
+/// What a caller asks for, or what the listener has decided.
+enum class Encryption : std::uint8_t { off, on, up_to_listener };
+
+Encryption encryption_for(const Credentials& credentials, const Socket& socket) {
+  if (credentials.encrypts) return Encryption::on;
+  if (!credentials.encrypts_if_public) return Encryption::off;
+  const std::string here = socket.local().host;
+  const std::string there = socket.remote().host;
+  return here != there && (is_public(here) || is_public(there)) ? Encryption::on : Encryption::up_to_listener;
+}
 
 /// A hello or its answer, as it is sent.
 struct HandshakeRecord {
@@ -25,7 +38,7 @@ struct HandshakeRecord {
   Rank size = 0;
   std::uint8_t purpose = 0;
   std::uint8_t connection = 0;
-  std::uint8_t encrypts = 0;
+  Encryption encryption = Encryption::off;
   Verdict verdict = Verdict::welcome;
 
   /// `half` is the half of the token to send; empty for a refusal.
@@ -88,13 +101,26 @@ bool is_token(std::string_view text) {
 }
 
 Credentials Credentials::create(const base::NetworkOptions& options) {
-  if (options.secret_file.empty()) return {.token = make_token()};
+  if (options.secret_file.empty() && base::environment("TUTTI_ENCRYPT") == "on")
+    return create_with_secret(options);
+  if (options.secret_file.empty() || options.secret_file == no_secret) return {.token = make_token()};
   try {
-    return {
-        .token = make_token(), .key = PreSharedKey::read(options.secret_file), .encrypts = options.encrypts};
+    return {.token = make_token(), .key = read_secret(options.secret_file), .encrypts = options.encrypts};
   } catch (const InvalidArgument& error) {
     base::fail<InvalidArgument>("TUTTI_SECRET_FILE: {}", error.what());
   }
+}
+
+Credentials Credentials::create_with_secret(const base::NetworkOptions& options,
+                                            std::string_view secret_of_launcher) {
+  if (!options.secret_file.empty()) return create(options);
+  const bool has_own_secret = !secret_of_launcher.empty() && PreSharedKey::available();
+  const std::string path = has_own_secret ? "" : default_secret_path();
+  return {.token = make_token(),
+          .key = has_own_secret ? PreSharedKey::from_random(secret_of_launcher) : read_default_secret(path),
+          .encrypts = base::environment("TUTTI_ENCRYPT") == "on",
+          .encrypts_if_public = options.encrypts,
+          .default_secret = path};
 }
 
 Dial::Dial(std::vector<Address> addresses, const Credentials& credentials, const Hello& hello)
@@ -169,7 +195,8 @@ bool Dial::converse(Seconds now) {
                            .size = hello_.size,
                            .purpose = static_cast<std::uint8_t>(hello_.purpose),
                            .connection = hello_.connection,
-                           .encrypts = credentials_.encrypts};
+                           .encryption = encryption_for(credentials_, stream.socket())};
+    if (record.encryption == Encryption::on) stream.keep_tls();
     stream.send(record.encode(callers_half(credentials_)));
     step_ = Step::answer;
     is_plain_answer_ = false;
@@ -179,10 +206,13 @@ bool Dial::converse(Seconds now) {
     fail(failure, reason, now);
     return false;
   };
+  has_met_own_job_ =
+      stream.end() == Stream::End::other_key || (answer && answer->verdict == Verdict::other_encryption);
   if (stream.end() == Stream::End::other_key)
-    return refuse(Failure::credentials, fmt::format("it has a different secret; {}", credentials_.advice));
+    return refuse(Failure::credentials, "it has a different secret; " + advice_on_other_key());
   if (stream.end() == Stream::End::no_proof)
-    return refuse(Failure::foreign, "it has not proved that it has the secret");
+    return refuse(Failure::foreign,
+                  "it is another program or job, and has not proved that it has the secret");
   if (stream.end() == Stream::End::corrupt)
     return refuse(Failure::hung_up, "a message was forged or altered on its way");
   if (!answer)
@@ -200,9 +230,21 @@ bool Dial::converse(Seconds now) {
                   fmt::format("it has no secret, but this process has one; {}", credentials_.advice));
   if (answer->verdict != Verdict::welcome || !answer->has_half(listeners_half(credentials_)))
     return refuse(Failure::hung_up, "it belongs to another group");
-  if (!credentials_.encrypts) stream.stop_tls();
+  if (answer->encryption == Encryption::on && credentials_.encrypts_if_public) stream.keep_tls();
+  if (!stream.keeps_tls()) stream.stop_tls();
   stream.socket().prefer_bbr_on_long_link();
   return true;
+}
+
+std::string Dial::advice_on_other_key() const {
+  if (credentials_.default_secret.empty()) return std::string(credentials_.advice);
+  const std::string& host = addresses_[failures_ % addresses_.size()].host;
+  if (is_loopback(stream_->socket().local().host))
+    return "if another user has started it, choose another port; otherwise give both the same "
+           "TUTTI_SECRET_FILE and HOME";
+  return "if another user has started it, choose another port; if it has a TUTTI_SECRET_FILE, set that here "
+         "too; otherwise copy its secret to this node: " +
+         command_to_copy_secret(host, credentials_.default_secret);
 }
 
 void Dial::fail(Failure failure, std::string_view reason, Seconds now) {
@@ -287,8 +329,9 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
   stream.flush();
   const auto record = stream.handshake() ? HandshakeRecord::take(stream) : std::nullopt;
   if (!record) {
-    if (stream.end() == Stream::End::other_key) refuse(unverified, "it has a different secret");
-    if (stream.end() == Stream::End::no_proof) refuse(unverified, "it has not proved that it has the secret");
+    if (stream.end() == Stream::End::other_key) refuse_other_key(unverified);
+    if (stream.end() == Stream::End::no_proof)
+      refuse(unverified, "it is another program or job, and has not proved that it has the secret");
     if (stream.end() == Stream::End::corrupt)
       refuse(unverified, "its handshake was forged or altered on its way");
     return stream.end() != Stream::End::none;
@@ -301,8 +344,10 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
     return true;
   }
   if (!record->has_protocol()) return refuse_with(Verdict::other_version, "it is another version of tutti");
-  if ((record->encrypts != 0) != credentials_.encrypts)
+  const Encryption own = encryption_for(credentials_, stream.socket());
+  if ((record->encryption == Encryption::off) != (own == Encryption::off))
     return refuse_with(Verdict::other_encryption, "it has a different value of TUTTI_ENCRYPT");
+  if (record->encryption == Encryption::on || own == Encryption::on) stream.keep_tls();
   callers.push_back(
       {{record->from, record->to, record->size, static_cast<Purpose>(record->purpose), record->connection},
        std::move(unverified.stream)});
@@ -310,14 +355,24 @@ bool Listener::examine(Unverified& unverified, std::vector<Caller>& callers) {
 }
 
 void Listener::welcome(Stream& stream) const {
-  stream.send(HandshakeRecord{}.encode(listeners_half(credentials_)));
-  if (!credentials_.encrypts) stream.stop_tls();
+  stream.send(HandshakeRecord{.encryption = stream.keeps_tls() ? Encryption::on : Encryption::off}.encode(
+      listeners_half(credentials_)));
+  if (!stream.keeps_tls()) stream.stop_tls();
   stream.socket().prefer_bbr_on_long_link();
 }
 
 Socket Listener::release() && {
   closed_in_children_.reset();
   return std::move(socket_);
+}
+
+void Listener::refuse_other_key(Unverified& unverified) {
+  if (on_refusal_) return refuse(unverified, "it has a different secret");
+  log_.once(
+      base::Level::warning,
+      "refused a connection from {}: it has a different secret. If that process belongs to this job, it "
+      "has printed what to do; start it again afterwards",
+      unverified.stream->socket().peer());
 }
 
 void Listener::refuse(Unverified& unverified, std::string_view reason) {

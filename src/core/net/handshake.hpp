@@ -22,11 +22,11 @@
 /// Opens connections between the processes of a group, or from clients to their registry, and keeps all
 /// others out.
 ///
-/// 1. With a secret file, both ends first make a TLS handshake.
+/// 1. With a secret, both ends first make a TLS handshake.
 /// 2. The caller sends a Hello, with the first half of the group's token.
 /// 3. The listener answers with the second half. So the caller sends nothing to a process of another group
 ///    that happens to have the address, as the same one can belong to different hosts in a container network.
-/// 4. With TUTTI_ENCRYPT=off, both continue without TLS.
+/// 4. Both continue without TLS, unless one of them has asked for encryption.
 ///
 /// Nothing here blocks, so a stranger who stalls in the middle delays nobody.
 namespace tutti::net {
@@ -38,14 +38,23 @@ inline constexpr std::string_view protocol_name = "TUTTI/07";
 struct Credentials {
   static constexpr std::size_t token_size = 64;
 
-  std::string token;                     ///< `token_size` letters
-  std::optional<PreSharedKey> key = {};  ///< from TUTTI_SECRET_FILE
-  bool encrypts = false;                 ///< whether TLS continues after the handshake
+  std::string token;  ///< `token_size` letters
+  std::optional<PreSharedKey> key = {};
+  bool encrypts = false;  ///< whether TLS continues after the handshake
+  /// Whether it also continues if an end of the connection has a public address, or if the other end
+  /// encrypts.
+  bool encrypts_if_public = false;
+  std::string default_secret = {};  ///< the path of the default secret, if the key comes from it
   /// What the user should do if the secrets of the two ends differ.
   std::string_view advice = "set TUTTI_SECRET_FILE to the same secret for all ranks";
 
-  /// Returns credentials with a token of 256 random bits. Reads the secret file. Throws InvalidArgument.
+  /// Returns credentials with a token of 256 random bits, for processes that get it in a way that others
+  /// cannot read. They have a key only if the user has asked for one. Throws InvalidArgument.
   static Credentials create(const base::NetworkOptions& options);
+  /// Does the same for processes whose token anybody may learn. Unless the user has chosen otherwise, their
+  /// key comes from `secret_of_launcher`, which is random, or else from the default secret.
+  static Credentials create_with_secret(const base::NetworkOptions& options,
+                                        std::string_view secret_of_launcher = {});
 };
 
 /// Returns `Credentials::token_size` random letters. Throws SystemError.
@@ -107,6 +116,9 @@ class Dial {
 
   Failure failure() const { return failure_; }
 
+  /// Whether the listener of the last attempt has shown that it belongs to this job, but has another secret.
+  bool has_met_own_job() const { return has_met_own_job_; }
+
   /// Describes the last failure, with its address. Empty if there was none.
   const std::string& problem() const { return problem_; }
 
@@ -116,6 +128,7 @@ class Dial {
   void start(Seconds now);
   void await_connection(Seconds now);
   bool converse(Seconds now);
+  std::string advice_on_other_key() const;
   void fail(Failure failure, std::string_view reason, Seconds now);
 
   std::vector<Address> addresses_;
@@ -127,6 +140,7 @@ class Dial {
   std::optional<Seconds> answer_limit_;
   std::unique_ptr<Stream> stream_;
   bool is_plain_answer_ = false;  ///< whether TLS is required, but does not protect the answer
+  bool has_met_own_job_ = false;
   std::size_t failures_ = 0;
   Failure failure_ = Failure::none;
   std::string problem_;
@@ -167,6 +181,7 @@ class Listener {
   /// Returns whether nothing more is to be read from this connection.
   bool examine(Unverified& unverified, std::vector<Caller>& callers);
   void refuse(Unverified& unverified, std::string_view reason);
+  void refuse_other_key(Unverified& unverified);
 
   Socket socket_;
   std::shared_ptr<void> closed_in_children_;

@@ -41,6 +41,11 @@ class Stream : private base::NonCopyable {
   /// Continues without TLS. Both ends must do so at the same place of their conversation.
   void stop_tls();
 
+  /// Whether one of the two ends has asked that TLS continues after their handshake.
+  bool keeps_tls() const { return keeps_tls_; }
+
+  void keep_tls() { keeps_tls_ = true; }
+
   /// Returns the next byte as it has arrived, without removing it.
   std::optional<char> peek();
   /// Reads what has arrived, and returns the number of bytes.
@@ -95,7 +100,8 @@ class Stream : private base::NonCopyable {
 
   Socket socket_;
   std::shared_ptr<void> closed_in_children_;
-  std::unique_ptr<Tls> tls_;                 ///< null without TLS
+  std::unique_ptr<Tls> tls_;  ///< null without TLS
+  bool keeps_tls_ = false;
   bool may_decrypt_ = false;                 ///< false if `tls_` has asked for more input
   std::vector<std::byte> unread_;            ///< what had arrived behind the last TLS record at stop_tls()
   std::string taken_;                        ///< what has arrived for take()

@@ -25,9 +25,6 @@ bool tutti::net::has_aes_instructions() {
 #include <openssl/ssl.h>
 
 #include <algorithm>
-#include <cerrno>
-#include <fstream>
-#include <iterator>
 
 namespace tutti::net {
 namespace {
@@ -48,11 +45,19 @@ std::string openssl_error() {
   return text != nullptr ? text : "no reason given";
 }
 
-/// The public name of the key. Tokens keep jobs and registries apart, even if they have the same secret.
-constexpr std::string_view identity = "tutti";
+/// The public name of a key. Tokens keep jobs and registries apart, even if they have the same secret.
+std::string identity_of(const PreSharedKey& key) {
+  return key.name == 0 ? "tutti" : fmt::format("tutti {:08x}", key.name);
+}
 
-const PreSharedKey& key_of(SSL* ssl) {
-  return *static_cast<const PreSharedKey*>(SSL_get_app_data(ssl));
+/// The application data of an OpenSSL connection.
+struct NamedKey {
+  PreSharedKey key;
+  std::string identity;
+};
+
+const NamedKey& key_of(SSL* ssl) {
+  return *static_cast<const NamedKey*>(SSL_get_app_data(ssl));
 }
 
 /// OpenSSL counts bytes in an int.
@@ -70,7 +75,7 @@ std::size_t take_from(BIO* memory, std::span<std::byte> bytes) {
 /// The cipher of the session only determines the hash, so the two ends can still agree on AES-128-GCM.
 SSL_SESSION* make_session(SSL* ssl) {
   constexpr std::array<unsigned char, 2> chacha20_poly1305_sha256{0x13, 0x03};
-  const PreSharedKey& key = key_of(ssl);
+  const PreSharedKey& key = key_of(ssl).key;
   SSL_SESSION* session = SSL_SESSION_new();
   if (session != nullptr &&
       SSL_SESSION_set1_master_key(session, reinterpret_cast<const unsigned char*>(key.bytes.data()),
@@ -85,6 +90,7 @@ SSL_SESSION* make_session(SSL* ssl) {
 /// OpenSSL calls this function when a client offers its key.
 int offer_key(SSL* ssl, const EVP_MD* /*hash*/, const unsigned char** name, std::size_t* length,
               SSL_SESSION** session) {
+  const std::string& identity = key_of(ssl).identity;
   *name = data_of(identity);
   *length = identity.size();
   *session = make_session(ssl);
@@ -93,6 +99,7 @@ int offer_key(SSL* ssl, const EVP_MD* /*hash*/, const unsigned char** name, std:
 
 /// OpenSSL calls this function when a server receives the name of a key.
 int find_key(SSL* ssl, const unsigned char* name, std::size_t length, SSL_SESSION** session) {
+  const std::string& identity = key_of(ssl).identity;
   const bool known = std::equal(name, name + length, data_of(identity), data_of(identity) + identity.size());
   *session = known ? make_session(ssl) : nullptr;
   return !known || *session != nullptr ? 1 : 0;
@@ -124,7 +131,7 @@ SSL_CTX* shared_context() {
 }  // namespace
 
 struct Tls::State {
-  PreSharedKey key;
+  NamedKey key;
   std::unique_ptr<SSL, Deleter> ssl;
   BIO* input = nullptr;  ///< `ssl` owns both
   BIO* output = nullptr;
@@ -150,7 +157,7 @@ struct Tls::State {
 };
 
 Tls::Tls(Role role, const PreSharedKey& key, bool prefers_aes) : state_(std::make_unique<State>()) {
-  state_->key = key;
+  state_->key = {key, identity_of(key)};
   state_->ssl.reset(SSL_new(shared_context()));
   SSL* const ssl = state_->ssl.get();
   if (ssl != nullptr) {
@@ -241,17 +248,16 @@ bool PreSharedKey::available() {
   return true;
 }
 
-PreSharedKey PreSharedKey::read(const std::string& path) {
-  std::ifstream file(path, std::ios::binary);
-  base::require(file.is_open(), "cannot read the secret file '{}': {}", path, base::errno_text(errno));
-  std::string secret((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
-  while (secret.ends_with('\n') || secret.ends_with('\r')) secret.pop_back();
-  constexpr std::size_t min_bytes = 16;
-  base::require(
-      secret.size() >= min_bytes,
-      "the secret file '{}' has {} bytes, expected at least {}: create one by 'head -c 32 /dev/urandom | "
-      "base64 > FILE'",
-      path, secret.size(), min_bytes);
+PreSharedKey PreSharedKey::from_random(std::string_view secret) {
+  constexpr std::string_view salt = "tutti random secret";
+  PreSharedKey key{.is_random = true};
+  if (HMAC(EVP_sha256(), salt.data(), size_for_openssl(salt.size()), data_of(secret), secret.size(),
+           reinterpret_cast<unsigned char*>(key.bytes.data()), nullptr) == nullptr)
+    base::fail<SystemError>("cannot compute an HMAC: {}", openssl_error());
+  return key;
+}
+
+PreSharedKey PreSharedKey::from_passphrase(std::string_view secret) {
   // Both ends must derive the same key, so the salt is a constant.
   constexpr std::string_view salt = "tutti registry";
   constexpr std::uint64_t cost = 1 << 15;
@@ -261,8 +267,7 @@ PreSharedKey PreSharedKey::read(const std::string& path) {
   const int done = EVP_PBE_scrypt(
       secret.data(), secret.size(), reinterpret_cast<const unsigned char*>(salt.data()), salt.size(), cost,
       block, 1, max_memory, reinterpret_cast<unsigned char*>(key.bytes.data()), key.bytes.size());
-  OPENSSL_cleanse(secret.data(), secret.size());
-  if (done != 1) base::fail<SystemError>("OpenSSL cannot derive a key by scrypt from '{}'", path);
+  if (done != 1) base::fail<SystemError>("OpenSSL cannot derive a key by scrypt: {}", openssl_error());
   return key;
 }
 
@@ -288,12 +293,12 @@ bool PreSharedKey::available() {
   return false;
 }
 
-PreSharedKey PreSharedKey::read(const std::string& path) {
-  base::fail<InvalidArgument>(
-      "cannot use the secret file '{}': this build has no OpenSSL; install OpenSSL 3 (Debian: libssl-dev) "
-      "and "
-      "build tutti again",
-      path);
+PreSharedKey PreSharedKey::from_passphrase(std::string_view /*secret*/) {
+  throw InvalidArgument("this build has no OpenSSL");
+}
+
+PreSharedKey PreSharedKey::from_random(std::string_view secret) {
+  return from_passphrase(secret);
 }
 
 std::string describe_tls() {

@@ -17,15 +17,19 @@
 /// secret that is stolen later does not decrypt recorded connections.
 namespace tutti::net {
 
-/// A TLS key, derived from a secret file.
+/// A TLS key, derived from a secret.
 struct PreSharedKey {
   std::array<std::byte, 32> bytes{};
+  bool is_random = false;  ///< whether the secret cannot be guessed
+  /// Is sent in the clear. A listener with another name acts as if it had no key, so a caller can tell
+  /// another job from its own job with a different secret.
+  std::uint32_t name = 0;
 
-  /// Derives the key by scrypt (RFC 7914) from the content of a file, without trailing newlines. The slow
-  /// derivation (32 MiB, about 0.1 s) protects secrets that people made up, because a recorded handshake
-  /// allows offline guessing. Throws InvalidArgument if the file cannot be read, has less than 16 bytes, or
-  /// if this build has no OpenSSL.
-  static PreSharedKey read(const std::string& path);
+  /// Derives the key by scrypt (RFC 7914). The slow derivation (32 MiB, about 0.1 s) protects secrets that
+  /// people made up, because a recorded handshake allows offline guessing. Needs OpenSSL.
+  static PreSharedKey from_passphrase(std::string_view secret);
+  /// Derives the key by a single HMAC, from a secret with at least 128 random bits. Needs OpenSSL.
+  static PreSharedKey from_random(std::string_view secret);
 
   /// Returns the HMAC-SHA256 of a message, as hexadecimal digits.
   std::string sign(std::string_view message) const;

@@ -109,9 +109,8 @@ void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base:
 
 void warn_of_idle_fabric(const bootstrap::Job& job, const NetworkInfo& network, const base::Log& log) {
   static std::atomic<bool> has_warned = false;
-  const base::NetworkOptions options = base::NetworkOptions::from_environment();
-  const bool encrypts = !options.secret_file.empty() && options.encrypts;
-  if (!options.interface.empty() || encrypts) return;
+  if (!base::NetworkOptions::from_environment().interface.empty() || network.transport.ends_with("TLS"))
+    return;
   const std::string device = active_fabric();
   if (device.empty() || has_warned.exchange(true)) return;
   log(base::Level::warning,

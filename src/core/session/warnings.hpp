@@ -17,7 +17,7 @@ void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& optio
 void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base::Log& log);
 
 /// Warns, once in a process, if a group uses TCP, directly or through MPI, although the host has an
-/// RDMA device. A user who has named a network or asked for encryption gets no warning.
+/// RDMA device. A user who has named a network, or whose job encrypts, gets no warning.
 void warn_of_idle_fabric(const bootstrap::Job& job, const NetworkInfo& network, const base::Log& log);
 
 }  // namespace tutti

@@ -332,7 +332,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
                                          : network.transport->best_message_bytes();
   runtime->uses_mpi = network.uses_mpi;
   runtime->uses_tcp = network.connections != nullptr;
-  runtime->is_encrypted = network.is_encrypted();
+  runtime->is_encrypted = network.is_encrypted;
   runtime->is_generation = options.is_generation;
   const std::function<void()> poll_mpi = with_mpi.uses_mpi() ? with_mpi.poll() : advance_mpi_of_session;
   runtime->progress->set_poll_library(poll_mpi);
@@ -408,6 +408,11 @@ Communicator make_world(const bootstrap::Job& job, const WorldOptions& options) 
   bootstrap::Network network = settings.is_in_one_job
                                    ? bootstrap::connect_group(job, *options.enclosing)
                                    : bootstrap::connect_ranks(job, sites, settings.may_use_tcp, log);
+  // A rank that names a copy of the default secret encrypts even if the others would not, and all ranks must
+  // decide alike whether they use NCCL. Generations never use it.
+  if (!network.uses_mpi && !job.has_one_node() && !options.is_generation && network.connections &&
+      network.connections->watch().connector().has_secret())
+    network.is_encrypted = !job.all_true(!network.is_encrypted);
   auto runtime = make_runtime(job, options, settings, log, network, sites);
   const bool uses_only_ip = !network.uses_mpi || job.may_use_own_network();
   if (options.warns_of_idle_fabric && uses_only_ip && job.rank() == 0 && !job.has_one_node())

@@ -25,11 +25,12 @@ std::string route_towards(const std::string& host) {
 
 }  // namespace
 
-ControlEndpoint::ControlEndpoint(std::string common_host, base::NetworkOptions options, base::Log log)
+ControlEndpoint::ControlEndpoint(std::string common_host, base::NetworkOptions options,
+                                 net::Credentials credentials, base::Log log)
     : common_host_(std::move(common_host)),
       options_(std::move(options)),
       log_(std::move(log)),
-      credentials_(net::Credentials::create(options_)),
+      credentials_(std::move(credentials)),
       patience_(std::max(options_.host_timeout / 20, Seconds(0.1))),
       uploads_(interrupt_, options_.host_timeout),
       is_open_(credentials_.key.has_value()) {

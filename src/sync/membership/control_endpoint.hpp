@@ -65,7 +65,8 @@ std::vector<net::Address> control_addresses(const Entry& process, const net::Con
 class ControlEndpoint : private base::NonCopyable {
  public:
   /// `common_host` selects the network, as in JoinOptions. Throws InvalidArgument and SystemError.
-  ControlEndpoint(std::string common_host, base::NetworkOptions options, base::Log log);
+  ControlEndpoint(std::string common_host, base::NetworkOptions options, net::Credentials credentials,
+                  base::Log log);
   ~ControlEndpoint();
 
   const net::Credentials& credentials() const { return credentials_; }

@@ -148,7 +148,7 @@ class HttpClient : private base::NonCopyable {
 
 /// Uses the JSON gateway of etcd's API v3, whose reads are linearizable by default. Every call is one
 /// transaction, and so one round trip.
-class EtcdStore final : public Store {
+class EtcdStore final : public BuiltInStore {
  public:
   explicit EtcdStore(std::string_view location) : scheme_(location.starts_with("etcds:") ? "https" : "http") {
     std::string_view rest = location.substr(location.find("://") + 3);
@@ -204,6 +204,8 @@ class EtcdStore final : public Store {
   }
 
   std::string host() const override { return servers_.front().host; }
+
+  bool is_private() const override { return false; }
 
   std::string name() const override { return prefix_; }
 

@@ -7,17 +7,16 @@
 #include <cerrno>
 #include <filesystem>
 
+#include "base/create_once.hpp"
 #include "base/error.hpp"
 #include "membership/stores.hpp"
-#include "net/handshake.hpp"
 #include "transport/descriptor.hpp"
 
 namespace tutti::membership {
 namespace {
 
-/// A store with one file per key. A value is written to a temporary file, which is then hard-linked to the
-/// name of the key. link() never replaces a file, and is atomic on NFS too.
-class FolderStore final : public Store {
+/// A store with one file per key, which only its user can read.
+class FolderStore final : public BuiltInStore {
  public:
   explicit FolderStore(const std::string& path) : path_(std::filesystem::absolute(path).lexically_normal()) {
     if (!path_.has_filename()) path_ = path_.parent_path();
@@ -26,19 +25,17 @@ class FolderStore final : public Store {
     // The store has the tokens with which ranks authenticate.
     if (mkdir(path_.c_str(), 0700) != 0 && (errno != EEXIST || !std::filesystem::is_directory(path_, error)))
       fail("create", path_);
+
+    struct stat status {};
+
+    if (stat(path_.c_str(), &status) != 0) fail("open", path_);
+    is_private_ = status.st_uid == geteuid() && (status.st_mode & (S_IWGRP | S_IWOTH)) == 0;
   }
 
+  bool is_private() const override { return is_private_; }
+
   std::string propose(const std::string& key, const std::string& value) override {
-    const std::filesystem::path draft = path_ / ("draft-" + net::make_token().substr(0, 16));
-    try {
-      write(draft, value);
-      if (link(draft.c_str(), file_of(key).c_str()) != 0 && errno != EEXIST) fail("link", file_of(key));
-    } catch (const SystemError&) {
-      unlink(draft.c_str());
-      throw;
-    }
-    unlink(draft.c_str());
-    // NFS can report EEXIST for a link that has succeeded, so the content of the file decides who has won.
+    base::create_once(file_of(key), value);
     std::optional<std::string> winner = find(key);
     if (!winner) base::fail<SystemError>("'{}' of the store has vanished", file_of(key).string());
     return std::move(*winner);
@@ -67,20 +64,15 @@ class FolderStore final : public Store {
 
  private:
   [[noreturn]] static void fail(const char* action, const std::filesystem::path& path) {
-    const std::string reason = base::errno_text(errno);
-    base::fail<SystemError>("cannot {} '{}' of the store: {}", action, path.string(), reason);
-  }
+    const int error = errno;
+    const std::string reason = base::errno_text(error);
 
-  static void write(const std::filesystem::path& path, std::string_view rest) {
-    const transport::Descriptor file(open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600));
-    if (!file) fail("create", path);
-    while (!rest.empty()) {
-      const ssize_t bytes = ::write(file.number(), rest.data(), rest.size());
-      if (bytes < 0 && errno != EINTR) fail("write", path);
-      rest.remove_prefix(static_cast<std::size_t>(std::max<ssize_t>(bytes, 0)));
-    }
-    // Flush first. Otherwise other nodes, or this node after a crash, could find the key without its value.
-    if (fsync(file.number()) != 0) fail("write", path);
+    struct stat status {};
+
+    // Unlike an outage, this will not pass.
+    base::require(error != EACCES || lstat(path.c_str(), &status) != 0 || status.st_uid == geteuid(),
+                  "'{}' of the store belongs to another user; give each run its own store", path.string());
+    base::fail<SystemError>("cannot {} '{}' of the store: {}", action, path.string(), reason);
   }
 
   std::filesystem::path file_of(const std::string& key) const {
@@ -91,6 +83,7 @@ class FolderStore final : public Store {
   }
 
   std::filesystem::path path_;
+  bool is_private_ = false;
 };
 
 }  // namespace

@@ -22,12 +22,17 @@ constexpr std::string_view header_start = "tutti ";
 constexpr std::size_t prefix_size = 16;
 constexpr int max_invalid_values = 256;
 
-/// The header includes two bytes of a fingerprint of the secret. They distinguish a process with the wrong
-/// secret, which gets an error, from a forged value, which is ignored.
+/// The header includes a fingerprint of the secret, which tells the values of a run with another secret from
+/// forged ones. Of a secret that might be guessed, it reveals only two bytes.
 std::string header_for(const std::optional<net::PreSharedKey>& secret) {
   return fmt::format(
       "{}{}, TUTTI_SECRET_FILE {}\n", header_start, store_format.version,
-      secret ? fmt::format("with the fingerprint {:.4}", secret->sign("fingerprint")) : "not set");
+      secret ? "with the fingerprint " + secret->sign("fingerprint").substr(0, secret->is_random ? 16 : 4)
+             : "not set");
+}
+
+std::string header_in(const std::string& stored) {
+  return stored.substr(0, stored.find('\n') + 1);
 }
 
 /// Returns the version of the format that a value names, or 0 if it names none.
@@ -97,19 +102,23 @@ std::string Ledger::sign(const std::string& key, const std::string& content) con
 }
 
 std::optional<std::string> Ledger::verify(const std::string& key, const std::string& stored) const {
-  const std::string header = stored.substr(0, stored.find('\n') + 1);
+  const std::string header = header_in(stored);
   const std::size_t end = stored.find('\n', header.size());
   const std::uint64_t stored_version = version_in(header);
   if (end != std::string::npos && (header == header_ || stored_version > store_format.version)) {
     const std::string signature = stored.substr(header.size(), end - header.size());
     std::string content = stored.substr(end + 1);
     const std::string text = signed_text(header, key, content);
-    if (secret_ ? secret_->verify(text, signature) : signature == checksum_of(text)) {
+    // The ledger of another secret has to believe the values with its header.
+    const bool is_believed = !secret_ && is_signed() && header == header_;
+    if (secret_ ? secret_->verify(text, signature) : is_believed || signature == checksum_of(text)) {
       // A later release has continued the run. Ignoring its values would start a second run next to it.
       base::require_known_version(store_format, stored_version, "the store");
       return content;
     }
   }
+  const bool is_other_root = key.starts_with("root/") && stored_version != 0 && header != header_;
+  if (is_other_root) return std::nullopt;
   log_.once(base::Level::warning,
             "the store has a value for '{}' that no process of this run has signed; such values are ignored",
             key);
@@ -135,24 +144,59 @@ Ledger::Values Ledger::find_all(const std::vector<std::string>& keys) {
   return values;
 }
 
-/// Throws if the store is in use with another secret or format. Without this check, a process with the wrong
-/// secret would ignore all values, and start a second run next to the first.
-void Ledger::require_same_header() {
-  const std::string stored = store_->find(root_key(0)).value_or("");
-  const std::uint64_t stored_version = version_in(stored);
-  if (stored_version == 0 || stored.starts_with(header_)) return;
-  base::require_known_version(store_format, stored_version, "the store");
-  base::require(stored_version == store_format.version,
-                "the store is older than tutti 0.4; keep the checkpoints, and give the run a new store");
-  const auto secret_in = [](std::string_view value) {
-    std::string line(value.substr(0, std::min<std::size_t>(value.find('\n'), 80)));
-    std::erase_if(line, [](char letter) { return letter < ' ' || letter > '~'; });
-    return line.substr(std::min(line.find(',') + 2, line.size()));
-  };
-  base::fail<InvalidArgument>(
-      "this process has {}, but the run has {}; use the same secret and version of tutti everywhere, or give "
-      "each run its own store",
-      secret_in(header_), secret_in(stored));
+bool Ledger::is_signed() const {
+  return header_ != header_for(std::nullopt);
+}
+
+std::string Ledger::describe_secret() const {
+  std::string line = header_.substr(0, 80);
+  std::erase_if(line, [](char letter) { return letter < ' ' || letter > '~'; });
+  // The header names the variable also for the default secret.
+  if (const std::size_t at = line.find(" with the fingerprint"); at != std::string::npos)
+    return "a secret" + line.substr(at);
+  return line.substr(std::min(line.find(',') + 2, line.size()));
+}
+
+// The first root of each secret has the first substitute of root/0 that was free.
+std::vector<Ledger::Other> Ledger::others() {
+  std::vector<Other> found;
+  bool has_passed_own = false;
+  for (int slot = 0;; slot += 2) {
+    const std::vector<std::string> keys{substitute(root_key(0), slot), substitute(root_key(0), slot + 1)};
+    Values values = store_->find_all(keys);
+    values.resize(keys.size());
+    for (const std::optional<std::string>& stored : values) {
+      if (!stored) return found;
+      const std::string header = header_in(*stored);
+      const std::uint64_t stored_version = version_in(header);
+      has_passed_own = has_passed_own || header == header_;
+      if (stored_version == 0 || header == header_) continue;
+      if (!has_passed_own) {
+        base::require_known_version(store_format, stored_version, "the store");
+        base::require(
+            stored_version == store_format.version,
+            "the store is older than tutti 0.4; keep the checkpoints, and give the run a new store");
+      }
+      Ledger other(store_, std::nullopt, base::Log(base::Level::error, "store"));
+      other.header_ = header;
+      if (stored_version == store_format.version) found.push_back({std::move(other), !has_passed_own});
+    }
+  }
+}
+
+void Ledger::continue_from(const Position& other) {
+  const Decision& last = other.decision;
+  // Nothing that could admit a process is copied, because the other run could not be verified. All processes
+  // derive the same prefix, so it does not matter how many of them do this.
+  const Position copy{.prefix = checksum_of(header_ + last.token), .generation = other.generation};
+  const Decision end{.kind = last.ranks.empty() ? last.kind : Decision::Kind::stopped,
+                     .identity = last.identity,
+                     .token = net::make_token(),
+                     .run_id = last.run_id,
+                     .lineage = last.lineage + 1,  // so that the copy counts as the later run
+                     .last_step = last.ranks.empty() ? last.last_step : last.ranks.front().step};
+  propose(decision_key(copy, copy.generation), end.encode());
+  add_root(0, {copy});
 }
 
 // ---- Roots
@@ -207,9 +251,7 @@ Position Ledger::follow(Position position) {
 
 std::optional<Position> Ledger::read_newest() {
   const std::vector<Root> roots = read_roots();
-  if (!roots.empty()) return follow(roots.back().start);
-  require_same_header();
-  return std::nullopt;
+  return roots.empty() ? std::nullopt : std::optional(follow(roots.back().start));
 }
 
 Position Ledger::locate(const Position& known, bool is_rank) {
@@ -217,7 +259,6 @@ Position Ledger::locate(const Position& known, bool is_rank) {
   for (int attempt = 0; attempt < max_attempts; ++attempt) {
     const std::vector<Root> roots = read_roots();
     if (roots.empty() && !is_rank) {
-      if (known.prefix.empty()) require_same_header();
       add_root(0, {{.prefix = net::make_token().substr(0, prefix_size)}});
       continue;
     }

@@ -70,10 +70,10 @@ class Ledger {
   Ledger(std::shared_ptr<Store> store, std::optional<net::PreSharedKey> secret, base::Log log);
 
   /// Returns the newest decision, as a process that starts now would find it. With `is_rank`, the function
-  /// first restores `known` if the store has lost it. Throws InvalidArgument if `known` is empty and the
-  /// store is in use with another secret.
+  /// first restores `known` if the store has lost it.
   Position locate(const Position& known, bool is_rank);
-  /// Like locate() without a known position, but it writes nothing. Empty if no run has used the store.
+  /// Like locate() without a known position, but it writes nothing. Empty if no run with this secret has
+  /// used the store.
   std::optional<Position> read_newest();
   View look(const Position& from, std::vector<std::string> keys);
   /// See Store::find_all().
@@ -83,6 +83,19 @@ class Ledger {
   /// Proposes the decision that follows a position, and returns the decision that the store has kept. Returns
   /// nothing if that decision does not descend from the position; then call locate().
   std::optional<Decision> decide(const Position& from, const Decision& proposal);
+
+  struct Other;
+
+  bool has_root() { return !read_roots().empty(); }
+
+  /// Returns a ledger for each other secret that has been used with the store; see other_secrets.hpp. Such a
+  /// ledger cannot verify or make signatures. Throws InvalidArgument if the store has only an older format.
+  std::vector<Other> others();
+  /// Begins the first root with the end of the run that had this position under another secret.
+  void continue_from(const Position& other);
+  bool is_signed() const;
+  /// Returns words such as "TUTTI_SECRET_FILE not set".
+  std::string describe_secret() const;
 
  private:
   struct Root {
@@ -95,17 +108,21 @@ class Ledger {
   std::string sign(const std::string& key, const std::string& content) const;
   /// Returns the content of a stored value, or nothing if its signature is wrong.
   std::optional<std::string> verify(const std::string& key, const std::string& stored) const;
-  void require_same_header();
 
   std::vector<Root> read_roots();
   void add_root(std::size_t number, const Root& root);
   /// Advances from a root to the newest decision under it.
   Position follow(Position position);
 
-  const std::shared_ptr<Store> store_;
-  const std::optional<net::PreSharedKey> secret_;
-  const std::string header_;  ///< the first line of each value, which says how the value is signed
-  const base::Log log_;
+  std::shared_ptr<Store> store_;
+  std::optional<net::PreSharedKey> secret_;
+  std::string header_;  ///< the first line of each value, which says how the value is signed
+  base::Log log_;
+};
+
+struct Ledger::Other {
+  Ledger ledger;
+  bool is_earlier = false;  ///< whether its first root precedes that of the ledger that has found it
 };
 
 }  // namespace tutti::membership

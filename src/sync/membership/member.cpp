@@ -52,6 +52,8 @@
 #include "bootstrap/tcp_job.hpp"
 #include "collectives/communicator/state.hpp"
 #include "membership/identity.hpp"
+#include "membership/other_secrets.hpp"
+#include "membership/stores.hpp"
 #include "net/handshake.hpp"
 #include "session/mpi_progress.hpp"
 #include "session/world.hpp"
@@ -138,7 +140,7 @@ Member::Member(std::shared_ptr<Store> store, const MembershipOptions& options)
       identity_(complete_identity(options.identity, network_)),
       rules_{options.min_ranks, options.max_ranks, options.expected_ranks, 15 * network_.host_timeout},
       log_(base::Level::warning, fmt::format("{}, pid {}", base::host_name(), base::process_id())),
-      endpoint_(store->host(), network_, log_),
+      endpoint_(store->host(), network_, credentials_for(*store, network_), log_),
       ledger_(std::move(store), endpoint_.credentials().key, log_),
       download_(endpoint_, log_, network_.host_timeout / 2),
       watcher_(ledger_, endpoint_, network_.host_timeout / 20, events_of_watcher()) {
@@ -319,24 +321,16 @@ void Member::adopt(Position position) {
 /// Reads the newest decision.
 void Member::catch_up() {
   const bool is_first_read = position_.prefix.empty();
-  if (is_first_read && has_remote_store_ && !endpoint_.credentials().key)
+  if (is_first_read && has_remote_store_ && !endpoint_.credentials().key && network_.secret_file.empty())
     log_.once(base::Level::warning,
               "the store is on another node, and TUTTI_SECRET_FILE is not set, so everybody who can use the "
               "store can join this run, "
               "read its model or end it; see SECURITY.md");
+  if (is_first_read) with_retries([&] { inherit_store(ledger_, endpoint_, network_.host_timeout, log_); });
   Position found = with_retries([&] { return ledger_.locate(position_, is_rank()); });
   const bool is_sequel = found.follows(position_);
-  // After the store has lost its keys, two groups may have trained the same run separately. The younger group
-  // gives way, and its model must not replace that of the older group, even if it has more steps.
   const bool was_fork = is_rank() && !is_sequel && found.decision.lineage != decision().lineage;
-  if (was_fork && found.decision.run_id == run_id()) {
-    run_id_ = last_run_id_ = 0;
-    log_(base::Level::warning,
-         "the store had lost track of older workers of this run, which are back. Their model counts, and "
-         "that of this process (step {}) is discarded. To keep it instead, copy its checkpoint now, end all "
-         "workers, and start from the copy",
-         step_);
-  }
+  if (was_fork && found.decision.run_id == run_id()) give_way_to(found.decision);
   adopt(std::move(found));
   // If the store already says "ended" when this process starts, that is about an earlier run. It ends this
   // process only if that run was complete and had the same settings. An end that appears later counts only if
@@ -344,6 +338,23 @@ void Member::catch_up() {
   const bool is_other_run =
       decision().kind == Decision::Kind::stopped || !repeats_run(decision().identity, identity_);
   if (is_first_read ? is_other_run : !is_sequel) has_ended_ = status_.is_complete = false;
+}
+
+/// After the store has lost its keys, two groups may have trained the same run separately. The younger group
+/// joins the older one, and the highest step wins as in any roll call. But where a secret is needed, an
+/// attacker may have shown the younger group an old state of the store, so its model must not replace the
+/// other one unasked. It must not be lost either, so the process stops, and its program can save it.
+void Member::give_way_to(const Decision& older) const {
+  const std::uint64_t older_step = older.ranks.empty() ? older.last_step : older.ranks.front().step;
+  if (endpoint_.credentials().key && step_ > older_step)
+    base::fail<TimeoutError>(
+        "the store had lost track of older workers of this run, which are back, so this process stops after "
+        "step {}. If it joins them with its checkpoint, the run continues from the higher step",
+        step_);
+  log_(base::Level::warning,
+       "the store had lost track of older workers of this run, which are back. This process (step {}) joins "
+       "them, and the run continues from the higher step",
+       step_);
 }
 
 void Member::require_same_run(const std::string& identity, std::uint64_t run_id) const {
@@ -500,6 +511,10 @@ bool Member::record_liveness(RollCall& call, Seconds since_last_entry, bool are_
 bool Member::take_part_in_roll_call(bool are_ranks_gone) {
   RollCall call{.previous = decision(), .silent = silent_ranks_};
   const std::string own_key = answer(call);
+  const auto look_for_other_runs = [this] {
+    with_retries([this] { require_no_other_run(ledger_, endpoint_, network_.host_timeout); });
+  };
+  if (are_ranks_gone) look_for_other_runs();
   const Seconds begin = clock_.now();
   // An empty store may have lost the keys of a live run. Give the ranks of that run time to write them again.
   const bool may_have_lost_run = position_.generation == 0 && (has_remote_store_ || has_seen_run_);
@@ -563,6 +578,7 @@ bool Member::take_part_in_roll_call(bool are_ranks_gone) {
     const bool is_settled = record_liveness(call, now - last_entry_at, are_ranks_gone);
     const bool is_over = is_settled && now >= earliest_decision && call.is_over(rules_);
     if (std::optional<Decision> proposal = is_over ? call.decide(rules_) : std::nullopt) {
+      if (may_have_lost_run) look_for_other_runs();
       proposal->token = net::make_token();
       if (proposal->run_id == 0) proposal->run_id = base::hash_string(net::make_token()) >> 1U | 1U;
       if (proposal->lineage == 0) proposal->lineage = nanoseconds_since_1970();

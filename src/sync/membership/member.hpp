@@ -128,6 +128,7 @@ class Member : private base::NonCopyable {
 
   void adopt(Position position);
   void catch_up();
+  void give_way_to(const Decision& older) const;
   void require_progress() const;
   void require_same_run(const std::string& identity, std::uint64_t run_id) const;
 

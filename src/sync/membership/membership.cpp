@@ -16,6 +16,12 @@ std::vector<std::optional<std::string>> Store::find_all(std::span<const std::str
   return values;
 }
 
+net::Credentials membership::credentials_for(const Store& store, const base::NetworkOptions& options) {
+  const auto* const built_in = dynamic_cast<const BuiltInStore*>(&store);
+  return built_in != nullptr && !built_in->is_private() ? net::Credentials::create_with_secret(options)
+                                                        : net::Credentials::create(options);
+}
+
 std::string membership::without_password(std::string_view location) {
   const std::size_t scheme = location.find("://");
   const std::size_t at = location.rfind('@');

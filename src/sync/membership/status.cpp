@@ -9,6 +9,8 @@
 #include "base/transfer_report.hpp"
 #include "membership/identity.hpp"
 #include "membership/ledger.hpp"
+#include "membership/other_secrets.hpp"
+#include "membership/stores.hpp"
 #include "membership/watcher.hpp"
 
 namespace tutti::membership {
@@ -182,23 +184,32 @@ Diagnosis diagnose_present(const MemberStatus& member, Seconds fastest) {
     return {"slow",
             fmt::format("takes {:.1f} times as long for a step as the fastest member, {}",
                         now.step_time / fastest,
-                        now.pace < 1 ? "and skips steps to keep up"
-                                     : "and holds up the others; local:pace=auto lets it skip steps")};
+                        now.pace < 1
+                            ? "and skips steps to keep up"
+                            : "and holds up the others; auto:pace=on or local:pace=auto lets it skip steps")};
   return {is_paused ? "waiting" : "training"};
 }
 
 }  // namespace
 
+std::vector<MemberStatus> ask_processes(Ledger& ledger, const Position& position,
+                                        const net::Credentials& credentials, Seconds patience) {
+  std::vector<MemberStatus> members = processes_in(ledger, position);
+  ask_all(members, credentials, patience);
+  return members;
+}
+
 std::optional<RunStatus> read_status(std::shared_ptr<Store> store, const base::NetworkOptions& network,
                                      Seconds patience) {
-  const net::Credentials credentials = net::Credentials::create(network);
-  Ledger ledger(std::move(store), credentials.key, base::Log(base::Level::error, "status"));
+  const net::Credentials credentials = credentials_for(*store, network);
+  Ledger ledger = ledger_to_report(
+      {std::move(store), credentials.key, base::Log(base::Level::error, "status")}, credentials, patience);
   constexpr int max_attempts = 3;
   for (int attempt = 1;; ++attempt) {
     const std::optional<Position> position = ledger.read_newest();
     if (!position) return std::nullopt;
-    RunStatus run{position->generation, position->decision, processes_in(ledger, *position)};
-    ask_all(run.members, credentials, patience);
+    RunStatus run{position->generation, position->decision,
+                  ask_processes(ledger, *position, credentials, patience)};
     require_no_rejection(run, network);
     // Members that have ended the run meanwhile must not be reported as dead.
     if (attempt < max_attempts && ledger.look(*position, {}).next) continue;

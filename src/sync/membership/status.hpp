@@ -9,6 +9,7 @@
 #include "base/options.hpp"
 #include "membership/activity.hpp"
 #include "membership/control_endpoint.hpp"
+#include "membership/ledger.hpp"
 #include "membership/roll_call.hpp"
 #include "tutti/membership.hpp"
 
@@ -46,6 +47,10 @@ struct RunStatus {
   std::uint64_t step = 0;  ///< the highest known step of any member
   std::vector<std::string> findings = {};
 };
+
+/// Lists the processes of a position, and asks all of them at once. A process has `patience` to answer.
+std::vector<MemberStatus> ask_processes(Ledger& ledger, const Position& position,
+                                        const net::Credentials& credentials, Seconds patience);
 
 /// Reads the store, asks all processes at once, and calls diagnose(). A process has `patience` to answer.
 /// Returns nothing if no run has ever used the store. Throws InvalidArgument if the run has another secret,

@@ -16,7 +16,7 @@ namespace tutti::registry {
 
 struct ClientOptions {
   net::Address address;
-  std::string secret_file = {};  ///< the same file as the registry has; empty if it has none
+  std::string secret_file = {};  ///< the same as the registry has; see make_credentials()
   std::string name = {};         ///< for the registry's log; empty: host name and process id
   /// The longest wait for data from the registry, and the longest time spent on reconnecting.
   Seconds timeout{60};

@@ -6,6 +6,8 @@
 #include <optional>
 
 #include "base/error.hpp"
+#include "base/options.hpp"
+#include "net/secret.hpp"
 
 namespace tutti::registry {
 namespace {
@@ -35,11 +37,15 @@ void flush(net::Stream& stream) {
 }  // namespace
 
 net::Credentials make_credentials(const std::string& secret_file, const std::string& token) {
-  net::Credentials credentials{.token = token.empty() ? "registry" : token,
-                               .advice = "give the registry and its clients the same secret file"};
+  net::Credentials credentials;
+  if (secret_file.empty() && token.empty())
+    credentials = net::Credentials::create_with_secret(
+        {.secret_file = base::environment("TUTTI_SECRET_FILE").value_or("")});
+  if (!secret_file.empty() && secret_file != net::no_secret)
+    credentials = {.token = {}, .key = net::read_secret(secret_file), .encrypts = true};
+  credentials.token = token.empty() ? "registry" : token;
   credentials.token.resize(net::Credentials::token_size, '+');
-  if (!secret_file.empty()) credentials.key = net::PreSharedKey::read(secret_file);
-  credentials.encrypts = credentials.key.has_value();
+  credentials.advice = "give the registry and its clients the same secret file";
   return credentials;
 }
 

@@ -12,9 +12,9 @@
 
 namespace tutti::registry {
 
-/// Returns the credentials of a registry and its clients. `secret_file` may be empty. An empty `token`
-/// selects a public token, for a registry that any job may use. Throws InvalidArgument if the file cannot be
-/// used.
+/// Returns the credentials of a registry and its clients. An empty `token` selects a public token, for a
+/// registry that several jobs use. Such a registry has a secret: that of `secret_file`, or else of
+/// TUTTI_SECRET_FILE, or else the default secret. Throws InvalidArgument if the file cannot be used.
 net::Credentials make_credentials(const std::string& secret_file, const std::string& token);
 
 /// The messages between clients and their registry: JSON objects, some of them followed by parameters (fp32).

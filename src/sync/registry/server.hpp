@@ -18,7 +18,7 @@ namespace tutti::registry {
 struct ServerOptions {
   /// Port 0 selects a free port. Host "*" listens on all addresses of this node.
   net::Address address{"127.0.0.1", 0};
-  /// A file with the secret that clients must have. It may be empty if `address` is a loopback address.
+  /// The secret that clients must have; see make_credentials(). It may be "off" only on a loopback address.
   std::string secret_file = {};
   /// Longest pause inside a message before the client counts as lost. Between messages there is no limit.
   Seconds timeout{60};

@@ -131,7 +131,7 @@ TEST_CASE("tutti registry reports wrong options", "[real-time]") {
   for (const auto& [arguments, expected] :
        {std::pair{"--staleness linear", "staleness 'linear'"},
         {"--alpha 2", "alpha is 2"},
-        {"--listen '*'", "a secret is needed"},
+        {"--listen '*' --secret-file off", "a secret is needed"},
         {"--output-dir /proc/no", "cannot create the directory '/proc/no'"},
         {"--resume nothing", "cannot open 'nothing'"}}) {
     Program program(fmt::format("--output-dir {} {}", folder.path("run"), arguments));

@@ -18,12 +18,18 @@ constexpr Seconds hang_up_timeout{10};
 /// Time after which a host that does not answer is logged.
 constexpr Seconds silence_before_warning{6};
 
+/// A group encrypts all of its connections or none, which every rank decides alike from the address book.
+net::Credentials with_encryption_for(const std::vector<net::Contact>& group, net::Credentials credentials) {
+  if (credentials.encrypts_if_public && net::crosses_public_network(group)) credentials.encrypts = true;
+  return credentials;
+}
+
 }  // namespace
 
 Connector::Connector(net::AddressBook book, base::NetworkOptions options, base::Log log)
     : rank_(book.rank),
       contacts_(std::move(book.contacts)),
-      credentials_(std::move(book.credentials)),
+      credentials_(with_encryption_for(contacts_, std::move(book.credentials))),
       options_(std::move(options)),
       log_(std::move(log)) {
   if (book.listener) listener_.emplace(std::move(book.listener), credentials_, log_);

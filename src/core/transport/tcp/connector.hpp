@@ -69,6 +69,8 @@ class Connector : private base::NonCopyable {
 
   bool encrypts() const { return credentials_.encrypts; }
 
+  bool has_secret() const { return credentials_.key.has_value(); }
+
   /// Whether the connections to a peer stay inside this kernel, where no packet is lost.
   bool is_local(Rank peer) const { return contact(peer).stack == contact(rank_).stack; }
 

@@ -28,7 +28,8 @@ std::string padding_of(std::size_t size) {
 
 struct Provider {
   explicit Provider(Seconds lifetime = Seconds(600))
-      : endpoint("", {.host_timeout = lifetime}, base::Log(base::Level::error, "")) {}
+      : endpoint("", {.host_timeout = lifetime}, net::Credentials::create({}),
+                 base::Log(base::Level::error, "")) {}
 
   void send_snapshots(int value, std::size_t part_bytes = 100) {
     endpoint.uploads().send_snapshots([&](base::Range parts) {

@@ -504,11 +504,15 @@ TEST_CASE("a second run that has begun in an emptied or replayed store gives way
   CHECK((first.end() && first.is_complete()));
 }
 
-TEST_CASE("a process that was shown the past of a live run neither ends nor replaces it", "[slow]") {
+TEST_CASE("a process that was shown the past of a live run neither ends it nor loses its own steps",
+          "[slow]") {
   namespace fs = std::filesystem;
   const Folder folder;
   const std::string store = folder.path("store");
   const std::string shown = folder.path("shown");
+  const bool has_secret = GENERATE(false, true) && net::PreSharedKey::available();
+  const Variable secret("TUTTI_SECRET_FILE",
+                        has_secret ? folder.write("secret", "0123456789abcdef").c_str() : "");
   Membership live(open_store(store), {.host_timeout = 4});
   {
     Membership founder(open_store(store));
@@ -537,12 +541,18 @@ TEST_CASE("a process that was shown the past of a live run neither ends nor repl
   fs::remove(shown);
   fs::create_directory_symlink(store, shown);
   spin_until([&] { return fork.someone_waits(); });
+  if (has_secret) {
+    CHECK_THROWS_WITH(fork.next(500), ContainsSubstring("this process stops after step 500"));
+    CHECK_FALSE(live.someone_waits());
+    return;
+  }
+  // Without a secret, nobody is kept out anyway, so no step is lost.
   auto returns = std::async(std::launch::async, [&] { fork.next(500)->barrier(); });
   spin_until([&] { return live.someone_waits(); });
   live.next(3)->barrier();
   returns.get();
-  CHECK(live.rank() == 0);
-  CHECK_FALSE(membership::Member::of(fork).state_counts());
+  CHECK(fork.rank() == 0);
+  CHECK(membership::Member::of(fork).state_counts());
   for (Membership* const each : {&live, &fork}) each->abort("the test is over");
 }
 
@@ -580,7 +590,10 @@ TEST_CASE("with a secret, a process can be probed from other hosts before it has
   const Folder folder;
   base::NetworkOptions options;
   options.secret_file = folder.write("secret", "0123456789abcdef");
-  CHECK(membership::ControlEndpoint("", options, base::Log(base::Level::error, "")).entry().is_open);
+  CHECK(membership::ControlEndpoint("", options, net::Credentials::create(options),
+                                    base::Log(base::Level::error, ""))
+            .entry()
+            .is_open);
 }
 
 TEST_CASE("only a process itself can answer for its port") {
@@ -588,8 +601,8 @@ TEST_CASE("only a process itself can answer for its port") {
   base::NetworkOptions options;
   options.host_timeout = Seconds(2);
   const base::Log log(base::Level::error, "");
-  membership::ControlEndpoint prober("", options, log);
-  membership::ControlEndpoint other("", options, log);
+  membership::ControlEndpoint prober("", options, net::Credentials::create(options), log);
+  membership::ControlEndpoint other("", options, net::Credentials::create(options), log);
   const auto liveness_of = [&](const membership::Entry& entry) {
     prober.probe_again(entry);
     spin_until([&] {
@@ -741,7 +754,8 @@ TEST_CASE("descriptors and threads do not grow over many generations") {
 }
 
 TEST_CASE("the watcher of a process that has left the run does not spin") {
-  membership::ControlEndpoint endpoint("", {}, base::Log(base::Level::error, "test"));
+  membership::ControlEndpoint endpoint("", {}, net::Credentials::create({}),
+                                       base::Log(base::Level::error, "test"));
   endpoint.close();
   membership::ControlEndpoint::Seen seen;
   endpoint.await_news(seen, Seconds(0));

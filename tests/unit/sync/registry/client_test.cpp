@@ -80,7 +80,7 @@ TEST_CASE("a registry listens on the given address, and needs a secret if other 
     CHECK_THROWS_WITH(Server(registry, at(host, server->address().port)),
                       ContainsSubstring("cannot listen on") && ContainsSubstring(host));
   }
-  CHECK_THROWS_WITH(Server(registry, at("*", 0)), ContainsSubstring("a secret is needed"));
+  CHECK_THROWS_WITH(Server(registry, at("*", 0, "off")), ContainsSubstring("a secret is needed"));
   CHECK_THROWS_AS(Server(registry, at("no.such.host.invalid", 0)), SystemError);
   const Secrets secrets;
   const std::string weak = secrets.folder.write("weak", "hunter2\n");
@@ -148,7 +148,8 @@ TEST_CASE("the registry of a job admits only clients with its token") {
   const Server server(registry, {.token = token});
   for (const std::string& guess : {std::string(), net::make_token()})
     CHECK_THROWS_AS(
-        Client({.address = server.address(), .awaits_restart = false, .token = guess}).join(identity, ones),
+        Client({.address = server.address(), .secret_file = "off", .awaits_restart = false, .token = guess})
+            .join(identity, ones),
         PeerLostError);
   CHECK_FALSE(registry.state().contains("parameters"));
   CHECK(Client({.address = server.address(), .token = token}).join(identity, ones) == 0);

@@ -116,18 +116,18 @@ TEST_CASE("a client with another model or secret is told the reason") {
     Client stranger({.address = address, .secret_file = secrets.wrong, .name = "stranger"});
     CHECK_THROWS_WITH(stranger.join(identity, parameters),
                       ContainsSubstring(address.text()) &&
-                          ContainsSubstring(secret.empty() ? "has no secret" : "has a different secret"));
-    if (!secret.empty()) {
-      Client naive({.address = address});
+                          ContainsSubstring(secret == "off" ? "has no secret" : "has a different secret"));
+    if (secret != "off") {
+      Client naive({.address = address, .secret_file = "off"});
       CHECK_THROWS_WITH(naive.join(identity, parameters), ContainsSubstring("requires a secret"));
     }
     CHECK(first.pull().parameters == parameters);
     // A client can learn of its refusal before the server has written that down.
-    log.wait_for(R"("event":"refused","address")", secret.empty() ? 1 : 2);
+    log.wait_for(R"("event":"refused","address")", secret == "off" ? 1 : 2);
     server.reset();
-    CHECK(log.with(R"("event":"refused","address":"127.0.0.1:)") == (secret.empty() ? 1 : 2));
+    CHECK(log.with(R"("event":"refused","address":"127.0.0.1:)") == (secret == "off" ? 1 : 2));
     CHECK(log.with(R"("event":"lost")") == 0);
-    CHECK(log.with("it has a different secret") == (secret.empty() ? 0 : 1));
+    CHECK(log.with("it has a different secret") == (secret == "off" ? 0 : 1));
   }
 }
 
@@ -170,7 +170,7 @@ TEST_CASE("other data on the port does not disturb clients", "[slow]") {
       log.wait_for("refused", noise.size() + requests.size());
       CHECK(client.pull().parameters == parameters);
     }
-    CHECK(log.with(secret.empty() ? "it is another program" : "it does not have the secret") >= 15);
+    CHECK(log.with(secret == "off" ? "it is another program" : "it does not have the secret") >= 15);
     CHECK(log.with(R"("event":"join")") == 1);
   }
 }

@@ -45,9 +45,9 @@ struct Secrets {
   Folder folder;
   std::string right = folder.write("right", "correct horse battery staple\n");
   std::string wrong = folder.write("wrong", "incorrect horse battery staple\n");
-  /// The secret files with which each test runs. Empty means without a secret, which works in all builds.
-  std::vector<std::string> all =
-      net::PreSharedKey::available() ? std::vector<std::string>{"", right} : std::vector<std::string>{""};
+  /// The secret files with which each test runs. Empty means the default secret.
+  std::vector<std::string> all = net::PreSharedKey::available() ? std::vector<std::string>{"off", "", right}
+                                                                : std::vector<std::string>{"off"};
 };
 
 }  // namespace tutti
