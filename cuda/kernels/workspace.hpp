@@ -37,7 +37,8 @@ struct ApplyFormula {
       }
       for (unsigned j = 0; j < 4; ++j) {
         const float operand = workspace::rounded(x.v[j], args.rounding);
-        evaluate(args.formula, args.a, args.b, y.v[j], args.is_relative ? operand - y.v[j] : operand, z.v[j]);
+        evaluate(args.formula, args.a, args.b, args.c, y.v[j], args.is_relative ? operand - y.v[j] : operand,
+                 z.v[j]);
         y.v[j] = canonical_nan(y.v[j]);
       }
       store_four(args.y + at, y, valid);

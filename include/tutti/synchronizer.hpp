@@ -59,8 +59,9 @@ struct SyncOptions {
   std::size_t totals = 0;
   /// β₁ and β₂, if the optimizer is Adam or AdamW. They may differ between ranks. Also list Adam's moments as
   /// tensors with Role::momentum and Role::second_moment, both in the same order. In a run with fewer than
-  /// 500 `steps`, tutti then raises the learning rate of local steps through Request::rate_factor (see "Short
-  /// runs" in docs/reference/methods.md). `auto` also corrects the moments when it returns to `bsp`.
+  /// 500 `steps`, scale-rate=on then raises the learning rate of local steps through Request::rate_factor
+  /// (see "Short runs" in docs/reference/methods.md). `auto` also corrects the moments when it returns to
+  /// `bsp`.
   std::optional<std::pair<double, double>> adam_betas = {};
 
   SyncHooks hooks = {};           ///< for the authors of frameworks
@@ -229,15 +230,16 @@ class TUTTI_API Synchronizer {
   /// keep their saved values, as in restore().
   ///
   /// If the run is not elastic, and has the same method and number of ranks as before, each rank gets its own
-  /// tensors and program state back. Training is then bit-identical to an uninterrupted run, unless
-  /// depends_on_time() is true. In all other cases, all ranks get the same model, along with the optimizer
-  /// state and the program state of the rank that wrote the file. That model is the mean of the replicas,
-  /// unless an elastic run has saved it. Outside elastic runs, what the codec had not sent yet still reaches
-  /// the model, except after a change from bsp to local SGD or auto.
+  /// tensors back. Training is then bit-identical to an uninterrupted run, unless depends_on_time() is true.
+  /// In all other cases, all ranks get the same model, along with the optimizer state of the rank that wrote
+  /// the file. That model is the mean of the replicas, unless an elastic run has saved it. Outside elastic
+  /// runs, what the codec had not sent yet still reaches the model. Each rank gets its own program state. A
+  /// new rank gets that of rank 0, and so do all elastic workers that read the same checkpoint.
   ///
   /// Throws InvalidArgument on all ranks, and changes no file, if the directory has checkpoints but none can
   /// be used. That happens if they are damaged, belong to another model, or are on a node that is not part of
-  /// the job.
+  /// the job. In an elastic run, another worker may have that model, so the first step reports a missing
+  /// node.
   std::optional<State> resume(const std::string& directory);
 
   /// Ends the run, and leaves the mean of the replicas in every rank's tensors. A last allreduce averages the
@@ -388,9 +390,8 @@ class TUTTI_API Synchronizer {
 
   /// Lets the method `auto` skip steps on stragglers from now on, as its option pace=on does from the start.
   /// This function is for libraries that learn only during the run that the training loop can handle skipped
-  /// steps. It has no effect with pace=off or with other methods, nor in an elastic run, where skipping is
-  /// already the default. All ranks must call it at the same point: before the first next(), or after the
-  /// same next() has returned nothing.
+  /// steps. It has no effect with pace=off or with other methods. All ranks must call it at the same point:
+  /// before the first next(), or after the same next() has returned nothing.
   void enable_pace();
 
   /// Returns whether the requested gradient is no longer needed, because the other ranks have moved on. The

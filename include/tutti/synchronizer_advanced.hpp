@@ -107,9 +107,9 @@ struct SyncStatistics {
   double pace = 1;          ///< the fraction of the run's steps that this rank takes; below 1 on a straggler
   std::uint64_t drops = 0;  ///< how often this rank's replica diverged and was reset to the global model
   std::string plan = {};    ///< what the method "auto" now runs, as METHOD+CODEC; empty before the first step
-  /// The factor by which tutti scales Adam's learning rate in a short run, averaged over the first 500 steps.
-  /// If SyncOptions::steps is not set, it is the factor that tutti would have applied. It is 1 for other
-  /// runs. See "Short runs" in docs/reference/methods.md.
+  /// The factor by which scale-rate=on scales Adam's learning rate in a short run, averaged over the first
+  /// 500 steps. If that option or SyncOptions::steps is not set, it is the factor that tutti would have
+  /// applied. It is 1 for other runs, and with scale-rate=off. See "Short runs" in docs/reference/methods.md.
   double shortfall = 1;
 };
 
@@ -129,6 +129,9 @@ struct SyncTraits {
   bool averages_parameters = false;
   /// Whether the outer optimizer of the method may have momentum.
   bool has_outer_momentum = false;
+  /// Whether that momentum may amplify a jump of the weights, such as a reset. A numeric outer momentum
+  /// repeats the jump. The automatic one amplifies only what a lossy codec sends of it in later exchanges.
+  bool amplifies_jumps = false;
   /// Whether the method changes its behavior at a planned step, such as the end of a warm-up.
   bool has_phases = false;
   /// Whether the values of the gradients decide in which steps the ranks exchange.

@@ -152,6 +152,7 @@ class SyntheticModel {
       const Layer layer{rest.data(), std::min(rest.size() / width, rows * columns)};
       tensors.push_back({.name = fmt::format("layer {}", layers_.size()),
                          .values = {layer.data, layer.count, options_.type},
+                         .gradient = {nullptr, 0, options_.type},
                          .rows = layer.count % rows == 0 ? rows : 0});
       layers_.push_back(layer);
       rest = rest.subspan(layer.count * width);

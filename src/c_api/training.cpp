@@ -88,7 +88,9 @@ std::vector<Synchronizer::Tensor> tensors_from(const tutti_tensor_t* tensors, st
   std::vector<Synchronizer::Tensor> all;
   for (const tutti_tensor_t& given : read_structs(tensors, count, "tensors")) {
     const bool has_gradient_type = given.gradient_type != TUTTI_F32 || given.has_gradient_type != 0;
-    const tutti_dtype_t gradient_type = has_gradient_type ? given.gradient_type : given.type;
+    // A program without a buffer of its own writes its gradient as fp32.
+    const bool is_like_values = !has_gradient_type && given.gradient != nullptr;
+    const tutti_dtype_t gradient_type = is_like_values ? given.type : given.gradient_type;
     all.push_back({.name = name_or_index(given.name, all.size()),
                    .values = {given.values, given.values != nullptr ? given.count : 0,
                               enumerator(given.type, DType::u64, "type")},

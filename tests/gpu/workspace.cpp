@@ -48,6 +48,7 @@ Group formulas(Workspace& gpu) {
                                                .count = count,
                                                .a = count == 1 ? 3 : 0.7F,
                                                .b = 0.9F,
+                                               .c = 1.3F,
                                                .rounding = rounding,
                                                .is_relative = count == 6};
         const std::size_t shift = formula % 2;

@@ -7,6 +7,7 @@
 
 #include "codecs/arithmetic/select.hpp"
 #include "codecs/codec.hpp"
+#include "codecs/defaults_for_deltas.hpp"
 #include "codecs/device_format.hpp"
 #include "codecs/loops/select.hpp"
 #include "codecs/sparse/select.hpp"
@@ -92,13 +93,14 @@ class Dgc final : public Codec {
   SparseValues entries_;
 };
 
-std::unique_ptr<Codec> make_dgc(OptionParser& options) {
+std::unique_ptr<Codec> make_dgc(OptionParser& options, double default_momentum) {
   return std::make_unique<Dgc>(Selection{
       .density = options.real("density", 0.01, 1e-7, 1, "Fraction of the values that is sent"),
       .warmup = options.number("warmup", 0, 0, max_steps,
                                "Number of steps at the start in which the density falls from 25 %"),
       .momentum = static_cast<float>(
-          options.real("momentum", 0.9, 0, 1, "Momentum that the codec applies in place of the optimizer")),
+          options.real("momentum", default_momentum, 0, 1,
+                       "Momentum in place of the optimizer's; the default is 0 with local SGD")),
       .clip = options.real("clip", 0, 0, 1e30,
                            "Limit for the gradient norm, applied to each slice; 0 turns clipping off"),
   });
@@ -106,12 +108,16 @@ std::unique_ptr<Codec> make_dgc(OptionParser& options) {
 
 }  // namespace
 
+std::unique_ptr<Codec> make_dgc_for_deltas(OptionParser& options) {
+  return make_dgc(options, 0);
+}
+
 CodecDescriptor describe_dgc() {
   return {.name = "dgc",
           .summary =
               "Sparsification to the largest values, with momentum correction. Source: Lin et al., Deep "
               "Gradient Compression, ICLR 2018, sections 3.1 to 3.3 and the authors' code",
-          .make = make_dgc,
+          .make = [](OptionParser& options) { return make_dgc(options, 0.9); },
           .advice = {.without_momentum = true, .reason = "the codec applies the momentum"},
           .variants = {"density=0.001", "density=0.001:warmup=8", "density=0.05", "momentum=0:warmup=40",
                        "density=0.05:momentum=0", "density=0.05:clip=1"},

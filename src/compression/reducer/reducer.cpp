@@ -16,6 +16,7 @@
 #include "compressed_allreduce/device.hpp"
 #include "reducer/buckets.hpp"
 #include "reducer/gradient_buffer.hpp"
+#include "reducer/old_results.hpp"
 #include "reducer/participation.hpp"
 #include "reducer/saved_format.hpp"
 #include "tutti/shards.hpp"
@@ -115,7 +116,8 @@ void require_same_everywhere(Communicator& communicator, std::span<const Reducer
 ///
 /// Invariant: all ranks start the same collectives in the same order, whichever gradients they have and in
 /// whatever order those become ready. That is why buckets start in a fixed order, missing gradients are sent
-/// as zeros, and errors about missing gradients or overflow are thrown only after the step.
+/// as zeros, and errors about missing gradients or overflow are thrown only after the step. A call that is
+/// wrong on this rank alone throws before it starts anything, so the program can correct and repeat it.
 class Reducer::Impl {
  public:
   Impl(Communicator& communicator, std::vector<Parameter> parameters, const ReducerOptions& options)
@@ -153,6 +155,9 @@ class Reducer::Impl {
       gpu_ = compressed_allreduce::make_gpu_workspace(communicator, "a Reducer", *options.stream,
                                                       options.allocate);
     buffer_ = reducer::make_gradient_buffer(communicator_, layout_.size, gpu_.get());
+    std::vector<std::span<const float>> views;
+    for (std::size_t i = 0; i < parameters_.size(); ++i) views.emplace_back(view_of(i));
+    old_results_.emplace(gpu_ ? *gpu_ : workspace::host(), std::move(views));
     create_buckets();
     if (gpu_) states_.use_device(*gpu_, ownership());
   }
@@ -170,11 +175,12 @@ class Reducer::Impl {
     Gradient& gradient = gradients_[parameter];
     base::require(!gradient.sparse, "the gradient of '{}' is sparse: there is no view of it, see rows()",
                   parameters_[parameter].name);
-    const std::span<float> view = buffer().subspan(layout_.offsets[parameter], parameters_[parameter].count);
     // Detect that the program has zeroed the view itself. On a GPU, this check would block on the stream.
-    const bool may_hold_old_result = !gradient.ready && !gradient.cleared;
-    if (may_hold_old_result && !options_.stream) gradient.cleared = buffer_->is_zero(view);
-    return view;
+    const bool may_hold_old_result =
+        !gradient.ready && (gradient.basis == Basis::old_result || gradient.basis == Basis::unknown);
+    if (may_hold_old_result && !options_.stream && buffer_->is_zero(view_of(parameter)))
+      gradient.basis = old_results_->was_zero(parameter) ? Basis::zero_result : Basis::cleared;
+    return view_of(parameter);
   }
 
   void clear() {
@@ -182,7 +188,7 @@ class Reducer::Impl {
     buffer_->zero(buffer());
     for (Gradient& gradient : gradients_) {
       if (gradient.sparse) gradient.sparse->clear();
-      gradient.cleared = true;
+      gradient.basis = Basis::cleared;
     }
   }
 
@@ -190,6 +196,7 @@ class Reducer::Impl {
 
   void ready(std::size_t parameter) {
     require_open(parameter);
+    old_results_->begin_step();
     if (own_shards_ == 1 || add_shard(parameter)) start(parameter);
   }
 
@@ -200,9 +207,9 @@ class Reducer::Impl {
     // Like incrementing a binary counter: bit i of `shards` is set if level i holds a sum of 2^i shards, and
     // each carry adds that sum.
     std::size_t level = 0;
-    for (; (shards >> level & 1U) != 0; ++level) buffer_->add_partial_sum(gradient(parameter), level);
+    for (; (shards >> level & 1U) != 0; ++level) buffer_->add_partial_sum(view_of(parameter), level);
     shards = (shards + 1) % own_shards_;
-    if (shards > 0) buffer_->set_partial_sum(gradient(parameter), level);
+    if (shards > 0) buffer_->set_partial_sum(view_of(parameter), level);
     return shards == 0;
   }
 
@@ -212,7 +219,7 @@ class Reducer::Impl {
     gradients_[parameter].ready = true;
     if (!gradients_[parameter].sparse) {
       const std::vector<float> residual = states_.next_residual_part(parameter);
-      if (!residual.empty()) buffer_->add(gradient(parameter), residual);
+      if (!residual.empty()) buffer_->add(view_of(parameter), residual);
     }
     buckets_.ready(layout_.bucket_of[parameter]);
   }
@@ -274,6 +281,8 @@ class Reducer::Impl {
       base::require(gradients_[i].shards == 0,
                     "the gradient of '{}' was ready for only {} of this rank's shards; call ready() for each",
                     parameters_[i].name, gradients_[i].shards);
+    old_results_->begin_step();
+    for (std::size_t i = 0; i < gradients_.size(); ++i) require_certain(i);
     participation_.start_counting_ranks(true);
     complete(true);
   }
@@ -333,14 +342,51 @@ class Reducer::Impl {
   std::size_t buckets() const { return buckets_.size(); }
 
  private:
+  /// What a view held before the program began to write this step's gradient.
+  enum class Basis : std::uint8_t {
+    cleared,      ///< zeros that the program has put there
+    zero_result,  ///< zeros that were there anyway, as in the first step
+    old_result,   ///< the result of the last step, unless the program has zeroed the view unnoticed
+    /// Likewise, but the program has written the last gradient without clearing the view or calling ready().
+    /// It may do so again, even with values that equal the result.
+    unknown
+  };
+
   /// The state of one gradient in the current step.
   struct Gradient {
     std::optional<SparseGradient> sparse = {};  ///< empty if the gradient is in the buffer
     bool ready = false;
     std::size_t shards = 0;  ///< shards accumulated so far; 0 again after the last
-    /// Whether the view was 0 after the last finish(), so that it contains only what was added in this step.
-    bool cleared = true;
+    Basis basis = Basis::zero_result;
+    bool is_unannounced = false;  ///< whether it was written with neither ready() nor Basis::cleared
+
+    /// Whether the view contains only what was written in this step.
+    bool began_at_zero() const { return basis == Basis::cleared || basis == Basis::zero_result; }
   };
+
+  /// Empty for a sparse parameter.
+  std::span<float> view_of(std::size_t parameter) {
+    return buffer().subspan(layout_.offsets[parameter], elements_of(parameter));
+  }
+
+  /// Throws InvalidArgument if a gradient is not ready, and its view may hold either a new gradient or an old
+  /// result. Sending that view could repeat a gradient, and zeroing it could lose one.
+  void require_certain(std::size_t parameter) {
+    Gradient& gradient = gradients_[parameter];
+    const std::string& name = parameters_[parameter].name;
+    if (gradient.ready || gradient.sparse || (gradient.basis == Basis::cleared && own_shards_ == 1)) return;
+    if (buffer_->is_zero(view_of(parameter))) return;
+    if (gradient.basis == Basis::old_result && old_results_->is_in_view(parameter)) return;
+    base::require(gradient.began_at_zero(),
+                  "the gradient of '{}' is not ready, but may have been written since the last step; call "
+                  "ready() for each gradient that you write, or call clear() before each step",
+                  name);
+    base::require(own_shards_ == 1,
+                  "the gradient of '{}' was written, but is not ready; call ready() for each of this rank's "
+                  "shards",
+                  name);
+    gradient.is_unannounced = gradient.basis == Basis::zero_result;
+  }
 
   /// Starts the gradients that are not ready, with what was accumulated in this step or else with zeros. Then
   /// agrees with the other ranks on which gradients exist.
@@ -359,7 +405,7 @@ class Reducer::Impl {
       else if (gradients_[i].sparse)
         gradients_[i].sparse->clear();
       else
-        buffer_->zero(gradient(i));
+        buffer_->zero(view_of(i));
       start(i);
     }
     // All ranks have started the same calls by now.
@@ -378,7 +424,11 @@ class Reducer::Impl {
       buckets_.average_over(static_cast<Rank>(options_.shards));
     participation_.end_step();
     const std::string overflow = states_.find_overflow(++step_);
-    for (Gradient& gradient : gradients_) gradient.ready = gradient.cleared = false;
+    for (Gradient& gradient : gradients_) {
+      gradient.ready = false;
+      gradient.basis = std::exchange(gradient.is_unannounced, false) ? Basis::unknown : Basis::old_result;
+    }
+    old_results_->end_step();
     if (codec_ && step_ == codec_->uncompressed_steps()) {
       create_buckets();
       states_.make_room(ownership());
@@ -450,10 +500,9 @@ class Reducer::Impl {
   bool was_added_to(std::size_t parameter) {
     const Gradient& gradient = gradients_[parameter];
     if (gradient.sparse) return !gradient.sparse->empty();
-    if (!gradient.cleared) return false;
+    if (!gradient.began_at_zero()) return false;
     // Whether only zeros were added matters only for has_gradient() and errors.
-    return options_.missing_gradients == MissingGradient::zero ||
-           !buffer_->is_zero(this->gradient(parameter));
+    return options_.missing_gradients == MissingGradient::zero || !buffer_->is_zero(view_of(parameter));
   }
 
   void require_known(std::size_t parameter) const {
@@ -506,6 +555,7 @@ class Reducer::Impl {
   std::uint64_t step_ = 0;  ///< number of completed steps
   std::unique_ptr<reducer::GradientBuffer> buffer_;
   reducer::Layout layout_;
+  std::optional<reducer::OldResults> old_results_;
   reducer::BucketQueue buckets_;  ///< destroyed first, since its operations use the other members
 };
 

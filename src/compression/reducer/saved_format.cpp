@@ -143,6 +143,16 @@ State adopt_residuals(const State& saved, std::uint64_t step, const Communicator
   return state;
 }
 
+State released_within(State local, std::uint64_t steps) {
+  std::vector<std::string> counters;
+  for (const SavedEntry& entry : entries_of(local, 0)) {
+    if (entry.place == "pending" && entry.is_number) counters.emplace_back(entry.name);
+  }
+  for (const std::string& name : counters)
+    local.set_real(name, std::min(local.real(name), static_cast<double>(steps)));
+  return local;
+}
+
 State merge_local_states(std::span<const State> locals) {
   // Every rank that restores the result holds all of it, so it has at most this many sets of arrays.
   constexpr Rank max_sets = 4;

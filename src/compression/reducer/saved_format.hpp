@@ -69,6 +69,10 @@ State upgraded(State saved, std::string_view parameters = {});
 /// may have to be equal on all ranks.
 State adopt_residuals(const State& saved, std::uint64_t step, const Communicator& communicator, Op op);
 
+/// Changes a result of Reducer::save_local(), so that after restore_local() all pending residuals are sent
+/// within so many steps.
+State released_within(State local, std::uint64_t steps);
+
 /// Combines the results of Reducer::save_local() on all ranks of a job into a state for Reducer::restore(),
 /// which fits any number of ranks and any codec. The numbers of a codec, such as thresholds, are reset.
 State merge_local_states(std::span<const State> locals);

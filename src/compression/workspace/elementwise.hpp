@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cmath>
 #include <cstdint>
 
 #include "base/bits.hpp"
@@ -8,7 +9,7 @@
 
 namespace tutti::workspace {
 
-/// What is computed for each element of the arrays y, x and z. The factors a and b are the same for all.
+/// What is computed for each element of the arrays y, x and z. The factors a, b and c are the same for all.
 /// They are ordered by the arrays that they access; see reads_x() and the functions after it.
 enum class Formula : std::uint8_t {
   scale,         ///< y *= a
@@ -21,7 +22,7 @@ enum class Formula : std::uint8_t {
   sum,           ///< y = z + a x
   momentum,      ///< z = b z + x, and y += a z
   nesterov,      ///< z = b z + x, and y += a (b z + x)
-  lookahead      ///< z = b z + a x, and y += x + z. Here z is stored in bf16
+  lookahead      ///< see look_ahead(). Here z is stored in bf16
 };
 
 inline constexpr unsigned formula_count = static_cast<unsigned>(Formula::lookahead) + 1;
@@ -35,6 +36,7 @@ struct Elementwise {
   void* z = nullptr;
   float a = 1;
   float b = 0;
+  float c = 0;
   DType rounding = DType::f32;  ///< x is first rounded to this type: fp32, bf16 or fp16
   bool is_relative = false;     ///< whether x - y takes the place of x
 };
@@ -56,8 +58,25 @@ TUTTI_HD inline float rounded(float value, DType type) {
   return type == DType::f16 ? simd::from_float16(simd::to_float16(value)) : value;
 }
 
+/// Returns the number between `one` and `other` that is closest to `value`.
+TUTTI_HD inline float between(float value, float one, float other) {
+  const float low = one < other ? one : other;
+  const float high = one < other ? other : one;
+  const float raised = value > low ? value : low;
+  return raised < high ? raised : high;
+}
+
+/// Moves the weight y by its delta x and by a part of its velocity z; see methods::GlobalModel.
+TUTTI_HD inline void look_ahead(float a, float b, float c, float& y, float x, float& z) {
+  const float size = std::fabs(y + x);
+  const float extra = between(between(z, 0, c * x), -size, size);
+  const float limit = std::fabs(z) + 0.125F * a * size;
+  y += x + extra;
+  z += between(a * x, -limit, limit) - b * extra;
+}
+
 /// Computes one element. Every product and every sum is rounded separately.
-TUTTI_HD inline void evaluate(Formula formula, float a, float b, float& y, float x, float& z) {
+TUTTI_HD inline void evaluate(Formula formula, float a, float b, float c, float& y, float x, float& z) {
   switch (formula) {
     case Formula::scale: y *= a; break;
     case Formula::divide: y /= a; break;
@@ -75,10 +94,7 @@ TUTTI_HD inline void evaluate(Formula formula, float a, float b, float& y, float
       z = b * z + x;
       y += a * (b * z + x);
       break;
-    case Formula::lookahead:
-      z = b * z + a * x;
-      y += x + z;
-      break;
+    case Formula::lookahead: look_ahead(a, b, c, y, x, z); break;
   }
 }
 

@@ -23,6 +23,7 @@ void apply_to_all(const Elementwise& operation) {
   auto* __restrict const zs = static_cast<std::conditional_t<has_half_z, std::uint16_t, float>*>(operation.z);
   const float a = operation.a;
   const float b = operation.b;
+  const float c = operation.c;
   for (std::uint64_t i = 0, count = operation.count; i < count; ++i) {
     float x = 0;
     float z = 0;
@@ -32,7 +33,7 @@ void apply_to_all(const Elementwise& operation) {
       z = simd::from_bfloat16(zs[i]);
     else if constexpr (reads_z(formula))
       z = zs[i];
-    evaluate(formula, a, b, ys[i], x, z);
+    evaluate(formula, a, b, c, ys[i], x, z);
     if constexpr (has_half_z)
       zs[i] = simd::to_bfloat16(z);
     else if constexpr (writes_z(formula))

@@ -127,6 +127,18 @@ StoredArray read_description(const std::string& name, const Header& entry, const
   return {name, std::move(array), offsets[0], offsets[1]};
 }
 
+/// Throws unless this release can read the file with this header. A later version may compute its checksum in
+/// another way, so in all versions the version follows the checksum.
+void require_known_container(std::string_view header, const std::string& origin) {
+  const std::string before_version = fmt::format(R"(","{}":")", format_key);
+  const std::string_view rest = header.substr(std::min(header.size(), checksum_end - length_bytes));
+  std::uint64_t version = 0;
+  if (rest.starts_with(before_version))
+    std::from_chars(rest.data() + before_version.size(), rest.data() + rest.size(), version);
+  base::require(version > 0, "{} is damaged: its header has no version in '{}'", origin, format_key);
+  base::require_known_version(file_format, version, origin);
+}
+
 /// Adds the strings of a header to `state`. Returns its arrays, which fill the `data_bytes` after it.
 std::vector<StoredArray> read_header(std::string_view text, std::uint64_t data_bytes, State& state) {
   const std::string& origin = state.origin();
@@ -134,20 +146,11 @@ std::vector<StoredArray> read_header(std::string_view text, std::uint64_t data_b
   const auto metadata = header.find(metadata_key);
   base::require(metadata != header.end() && metadata->is_object(), "{} is invalid: its header is not JSON",
                 origin);
-  std::string found_format = "none";
   for (const auto& [name, value] : metadata->items()) {
     base::require(value.is_string() && !header.contains(name),
                   "{} is invalid: the entry '{}' is not just a string", origin, name);
-    if (name == format_key)
-      found_format = value.get<std::string>();
-    else if (name != checksum_key)
-      state.set(name, value.get<std::string>());
+    if (name != format_key && name != checksum_key) state.set(name, value.get<std::string>());
   }
-  std::uint64_t version = 0;
-  std::from_chars(found_format.data(), found_format.data() + found_format.size(), version);
-  base::require(version > 0, "{} is invalid: its '{}' is {}; expected a version", origin, format_key,
-                found_format);
-  base::require_known_version(file_format, version, origin);
   std::vector<StoredArray> arrays;
   for (const auto& [name, entry] : header.items()) {
     if (name != metadata_key) arrays.push_back(read_description(name, entry, origin));
@@ -308,13 +311,8 @@ State State::load(const std::string& path) {
 State State::parse(const std::shared_ptr<const std::string_view>& contents, std::string origin) {
   const std::string_view bytes = *contents;
   const std::uint64_t length = header_length(bytes, bytes.size(), origin);
-  // A later version may compute its checksum in another way. The version follows the checksum in all of them.
-  const std::string before_version = fmt::format(R"(","{}":")", format_key);
-  if (const std::string_view rest = bytes.substr(checksum_end); rest.starts_with(before_version)) {
-    std::uint64_t version = 0;
-    std::from_chars(rest.data() + before_version.size(), rest.data() + rest.size(), version);
-    base::require_known_version(file_format, version, origin);
-  }
+  const std::string_view header = bytes.substr(length_bytes, length);
+  require_known_container(header, origin);
   Checksum checksum;
   for (const auto part : {bytes.substr(0, checksum_at), blank_checksum, bytes.substr(checksum_end)})
     checksum.add(bytes_of_text(part));
@@ -325,7 +323,7 @@ State State::parse(const std::shared_ptr<const std::string_view>& contents, std:
   State state;
   state.origin_ = std::move(origin);
   const std::string_view data = bytes.substr(length_bytes + length);
-  for (StoredArray& each : read_header(bytes.substr(length_bytes, length), data.size(), state)) {
+  for (StoredArray& each : read_header(header, data.size(), state)) {
     each.array.data = {contents, data.data() + each.begin};
     state.set(std::move(each.name), std::move(each.array));
   }
@@ -418,9 +416,11 @@ std::optional<State> peek_integers(const std::string& path) {
     const auto size = static_cast<std::uint64_t>(file_bytes);
     const std::uint64_t length = header_length(read(0, checksum_end), size, path);
     const std::uint64_t data_at = length_bytes + length;
+    const std::string header = read(length_bytes, length);
+    require_known_container(header, path);
     State strings;
     State integers;
-    for (const StoredArray& each : read_header(read(length_bytes, length), size - data_at, strings)) {
+    for (const StoredArray& each : read_header(header, size - data_at, strings)) {
       if (!is_number(each.array, DType::u64) || split_owner(each.name).first) continue;
       std::uint64_t value = 0;
       std::memcpy(&value, read(data_at + each.begin, sizeof value).data(), sizeof value);

@@ -27,6 +27,11 @@ CheckpointPosition assumed_position(const CheckpointFile& file) {
   return file.path.filename() == newest_name ? CheckpointPosition{highest, highest} : CheckpointPosition{};
 }
 
+bool has_name_of_checkpoint(const CheckpointFile& file) {
+  const fs::path name = file.path.filename();
+  return name == newest_name || name == best_name || !file.is_resumable() || file.is_named_by_step();
+}
+
 }  // namespace
 
 fs::path path_of_step(const fs::path& folder, std::uint64_t step) {
@@ -54,8 +59,7 @@ std::vector<CheckpointFile> checkpoints_in(const fs::path& folder) {
   std::vector<CheckpointFile> files;
   for (const fs::directory_entry& entry : base::list_folder(folder)) {
     CheckpointFile file{entry.path(), {}};
-    const fs::path name = file.path.filename();
-    if (name != newest_name && name != best_name && file.is_resumable() && !file.is_named_by_step()) continue;
+    if (!has_name_of_checkpoint(file)) continue;
     file.label = read_label(file.path);
     // Another writer may have pruned the file meanwhile.
     if (file.label || fs::exists(base::status_of(file.path))) files.push_back(std::move(file));
@@ -65,6 +69,12 @@ std::vector<CheckpointFile> checkpoints_in(const fs::path& folder) {
     return std::tuple(assumed_position(file), file.path.filename() == newest_name, file.is_named_by_step());
   });
   return files;
+}
+
+bool has_checkpoint(const fs::path& folder) {
+  return std::ranges::any_of(base::list_folder(folder), [](const fs::directory_entry& entry) {
+    return has_name_of_checkpoint({entry.path(), {}}) && fs::exists(base::status_of(entry.path()));
+  });
 }
 
 CheckpointSearch search(const std::string& run, const CheckpointCheck& check,

@@ -41,9 +41,8 @@ struct CheckpointFile {
 /// Returns all checkpoint files of a directory, newest first.
 std::vector<CheckpointFile> checkpoints_in(const std::filesystem::path& folder);
 
-inline bool has_checkpoint(const std::filesystem::path& folder) {
-  return !checkpoints_in(folder).empty();
-}
+/// Whether checkpoints_in() would find any. It opens no file.
+bool has_checkpoint(const std::filesystem::path& folder);
 
 /// A checkpoint that search() has found.
 struct FoundCheckpoint {

@@ -48,12 +48,8 @@ void require_one_run(const std::string& run, const std::vector<Label>& own, cons
 /// Throws if the directory of this rank points to a checkpoint that the job would lose. If a checkpoint is
 /// damaged, it may be the one that the pointer means.
 void require_nothing_elsewhere(const std::string& run, const std::optional<Newest>& newest, bool has_damage) {
-  const std::optional<Pointer> pointer = read_pointer(run);
-  if (!pointer || (newest && newest->label.replaces(pointer->label))) return;
-  if (newest && newest->label.is_same_run(pointer->label) &&
-      (has_damage || newest->label.position >= pointer->label.position))
-    return;
-  throw_elsewhere(run, *pointer);
+  const auto found = find_elsewhere(run, newest ? std::optional(newest->label) : std::nullopt);
+  if (found && (found->is_other_run || !has_damage)) throw_elsewhere(run, found->pointer);
 }
 
 }  // namespace

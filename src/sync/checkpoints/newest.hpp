@@ -26,8 +26,8 @@ struct Newest {
 /// - a node knows of a newer checkpoint on a node that is not part of the job
 /// - the nodes have checkpoints of two runs, of which neither was begun to overwrite the other
 ///
-/// A worker that may still receive the model from other workers passes false for `has_all_nodes`, and checks
-/// the Pointer of its directory once it has joined them.
+/// A worker that may still receive the model from other workers passes false for `has_all_nodes`, and calls
+/// require_step_of_pointer() once it has joined them.
 std::optional<Newest> find_newest(Communicator& world, const std::string& run, const CheckpointCheck& check,
                                   bool has_all_nodes = true);
 

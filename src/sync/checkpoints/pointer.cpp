@@ -52,10 +52,22 @@ Pointer Pointer::parse(const std::string& text, const std::string& origin) {
   return pointer;
 }
 
-std::optional<Pointer> read_pointer(const std::filesystem::path& folder) {
+std::optional<Elsewhere> find_elsewhere(const std::filesystem::path& folder,
+                                        const std::optional<Label>& known) {
   const std::string path = (folder / pointer_name).string();
   if (!std::filesystem::exists(base::status_of(path))) return {};
-  return Pointer::parse(std::string(*base::map_file(path)), fmt::format("'{}'", path));
+  Elsewhere found{Pointer::parse(std::string(*base::map_file(path)), fmt::format("'{}'", path))};
+  if (!known) return found;
+  const Label& theirs = found.pointer.label;
+  found.is_other_run = !known->is_same_run(theirs) && !known->replaces(theirs);
+  found.is_newer = known->position < theirs.position;
+  if (!found.is_other_run && !found.is_newer) return {};
+  return found;
+}
+
+void require_step_of_pointer(const std::string& run, std::uint64_t step) {
+  const std::optional<Elsewhere> found = find_elsewhere(run);
+  if (found && found->pointer.label.position.step > step) throw_elsewhere(run, found->pointer);
 }
 
 void throw_elsewhere(const std::string& run, const Pointer& pointer) {

@@ -92,8 +92,8 @@ bool Store::is_intact(const fs::path& file) const {
 bool Store::has_other_run(const Label& run) const {
   const std::vector<CheckpointFile> files = checkpoints_in(folder_);
   if (files.empty()) {
-    const std::optional<Pointer> pointer = read_pointer(folder_);
-    return pointer && !run.is_same_run(pointer->label);
+    const std::optional<Elsewhere> found = find_elsewhere(folder_, run);
+    return found && found->is_other_run;
   }
   // Without a run ID, the run number of another program's checkpoint may be equal by chance.
   return std::ranges::none_of(files, [&](const CheckpointFile& file) {

@@ -13,8 +13,8 @@ std::optional<bool> optional_flag(OptionParser& options, const char* name, const
 /// Measures the step times, the speed of the codecs and the bandwidth, and runs the setting of bsp or local
 /// SGD that plan_for() chooses for these measurements. The choice never depends on the loss.
 ///
-/// With pace=on, stragglers may skip steps. That would deadlock a program that calls its own collectives
-/// between steps, so by default ranks skip steps only in an elastic run or after Synchronizer::enable_pace().
+/// With pace=on, stragglers may skip steps. The model then learns little from data that only they have, and a
+/// program's own collectives between steps would deadlock, so the default needs Synchronizer::enable_pace().
 /// With a huge `overhead`, the plan is always plain bsp. The option `replica` limits the size of the replicas
 /// that a plan may use.
 std::vector<Phase> make_auto(Setup& setup) {
@@ -24,23 +24,19 @@ std::vector<Phase> make_auto(Setup& setup) {
                                        "estimated to be slower by three times this fraction");
   const std::optional<bool> may_skip_steps =
       optional_flag(options, "pace", "default",
-                    "Let stragglers skip steps. By default, they do so in tutti train, in elastic runs, and "
-                    "in loops over sync.batches()");
+                    "Let stragglers skip steps. By default, they do so only in tutti train without "
+                    "--data-partition");
   const std::optional<bool> may_return = optional_flag(
       options, "back-to-bsp", "auto",
       "Allow a return from local SGD to bsp. By default, it is allowed if tutti knows all optimizer state");
   const std::string replica = options.choice("replica", {"site", "node", "rank"},
                                              "The largest group of ranks that may form one replica");
-  const bool may_scale_learning_rate =
-      options.flag("scale-rate", true,
-                   "Raise Adam's learning rate for local steps, by up to a factor of 2, if the run has fewer "
-                   "than 500 planned steps");
   return {{.policy = PlanningPolicy{.overhead = overhead,
                                     .may_skip_steps = may_skip_steps,
                                     .may_return = may_return,
                                     .largest_replica = replica_scope_named(replica),
                                     .steps = setup.steps},
-           .may_scale_learning_rate = may_scale_learning_rate}};
+           .scale_rate = scale_rate_from(options)}};
 }
 
 }  // namespace

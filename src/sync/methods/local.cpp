@@ -52,7 +52,7 @@ GlobalModel::Options outer_optimizer_from(OptionParser& options, std::uint64_t p
 /// The remaining options are explained elsewhere:
 /// - `pace` lets stragglers skip steps; see pace.hpp.
 /// - second-moment=N also averages Adam's second moments, once in N periods; see MomentExchange.
-/// - scale-rate=off keeps tutti from scaling Adam's learning rate in a short run; see RateScaling.
+/// - scale-rate=on scales up Adam's learning rate in a short run; see RateScaling.
 /// - replica=node or replica=site makes the ranks of a node or site one replica, which averages its gradients
 ///   in every step; see ReplicaGradient.
 std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
@@ -94,13 +94,11 @@ std::vector<Phase> make_local_sgd(Setup& setup, const OuterDefaults& defaults) {
     policy.exchanges = [=](const StepInfo& info) { return due(info.step + 1) > due(info.step); };
     policy.fragment = [=](std::uint64_t step) { return due(step) % fragments; };
   }
-  const bool scale_rate =
-      setup.options.flag("scale-rate", true,
-                         "Raise Adam's learning rate for local steps, by up to a factor of 2, if the run has "
-                         "fewer than 500 planned steps. Applies only with outer-momentum=auto");
-  const bool may_scale_learning_rate = scale_rate && policy.global_model.is_automatic();
-  const Phase averaging{
-      .first_step = warmup, .policy = std::move(policy), .may_scale_learning_rate = may_scale_learning_rate};
+  const ScaleRate scale_rate = scale_rate_from(setup.options);
+  const bool is_automatic = policy.global_model.is_automatic();
+  const Phase averaging{.first_step = warmup,
+                        .policy = std::move(policy),
+                        .scale_rate = is_automatic ? scale_rate : ScaleRate::off};
   if (warmup == 0) return {averaging};
   return {Phase{.policy = LockstepPolicy{}}, averaging};
 }

@@ -69,7 +69,8 @@ ContinuedSetting continue_setting(std::string_view stored, std::string_view give
   using synchronizer::Setting;
   const Setting of_state = Setting::from_text(stored);
   const Setting continued = Setting::from_text(given).continuing(of_state, ranks);
-  return {.setting = continued.resolved(ranks).text(), .is_unchanged = continued.means(of_state, ranks)};
+  return {.setting = continued.resolved(ranks).text(),
+          .is_unchanged = continued.fits_state_of(of_state, ranks)};
 }
 
 }  // namespace tutti

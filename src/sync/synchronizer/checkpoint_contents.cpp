@@ -163,17 +163,28 @@ State collect_tensors(const CheckpointJob& job, State& own) {
 
 // ---- Other jobs
 
-void warn_of_lost_program_states(const State& checkpoint, const CheckpointJob& job) {
-  const auto hash_of_rank = [&](Rank rank) {
-    return base::hash_of(checkpoint.part(State::prefix_of(rank)).part(program_prefix));
+/// Returns the program state of each rank of this job. A rank that the saved job lacked gets that of rank 0.
+State program_states_for(const CheckpointJob& job, const State& checkpoint) {
+  const auto saved_by = [&](Rank rank) {
+    return checkpoint.part(State::prefix_of(rank)).part(program_prefix);
   };
-  if (std::ranges::all_of(checkpoint.owners(),
-                          [&](Rank rank) { return hash_of_rank(rank) == hash_of_rank(0); }))
-    return;
-  collectives::log_of(job.ranks)(
-      base::Level::warning,
-      "the ranks have saved different program states, but in this job all get that of rank 0. If that state "
-      "selects the data, as a random number generator does, derive it from the step and the rank instead");
+  const auto saved_ranks = static_cast<Rank>(checkpoint.integer("replicas"));
+  const State first = saved_by(0);
+  State states;
+  for (Rank rank = 0; rank < job.ranks.size(); ++rank)
+    states.add(State::prefix_of(rank) + std::string(program_prefix),
+               rank < saved_ranks ? saved_by(rank) : first);
+  const auto differs = [&](Rank rank) { return base::hash_of(saved_by(rank)) != base::hash_of(first); };
+  // Each worker of an elastic run resumes as a job of one rank.
+  const bool shares_first = saved_ranks < job.ranks.size() || job.run.elastic;
+  if (shares_first && std::ranges::any_of(checkpoint.owners(), differs))
+    collectives::log_of(job.ranks)(
+        base::Level::warning,
+        "the {} ranks have saved different program states, and new ranks or workers get "
+        "that of rank 0. If that state selects the data, as a random number "
+        "generator does, derive it from the step and the rank instead",
+        saved_ranks);
+  return states;
 }
 
 /// Returns the result of hand_over() for the ranks of a checkpoint.
@@ -200,18 +211,18 @@ std::string adapt_to_job(State& checkpoint, const CheckpointJob& job) {
   const std::uint64_t ranks = checkpoint.integer("replicas");
   // The hash also covers options of the parameters, such as `compress`.
   const bool has_same_setting =
-      continued_setting(job.run, stored.text()).means(stored, job.run.world.size()) &&
+      continued_setting(job.run, stored.text()).fits_state_of(stored, job.run.world.size()) &&
       was_elastic == job.run.elastic.has_value() &&
       checkpoint.integer("sync/model_hash") == hash_of_layout(job.run.parameters);
   if (has_same_setting && std::cmp_equal(ranks, job.ranks.size())) return "";
-  warn_of_lost_program_states(checkpoint, job);
+  const State program_states = program_states_for(job, checkpoint);
   const std::string first_prefix = State::prefix_of(0);
   const State first = checkpoint.part(first_prefix);
   // Each worker of an elastic run resumes on its own, so each would add the same residuals.
   const State unsent = job.run.elastic ? State() : unsent_in(checkpoint, job.run);
   checkpoint = checkpoint.common();
   checkpoint.add(sync_prefix, unsent);
-  checkpoint.add(program_prefix, first.part(program_prefix));
+  checkpoint.add("", program_states);
   if (has_same_setting && job.run.elastic) {  // only the first rank of a site takes part in the run
     checkpoint.add(first_prefix + std::string(sync_prefix), first.part(sync_prefix));
     return "";

@@ -12,6 +12,7 @@
 #include "base/error.hpp"
 #include "base/host.hpp"
 #include "checkpoints/newest.hpp"
+#include "checkpoints/pointer.hpp"
 #include "checkpoints/ranks.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
@@ -144,7 +145,7 @@ std::optional<State> Checkpointer::resume(const Job& job, const std::string& dir
     store = open_checkpoints(job, folder);
   });
   std::optional<checkpoints::Newest> newest =
-      checkpoints::find_newest(job.ranks, directory, upgrade_checkpoint);
+      checkpoints::find_newest(job.ranks, directory, upgrade_checkpoint, /*has_all_nodes=*/!job.run.elastic);
   std::optional<State> program_state;
   std::string message = fmt::format("'{}' has no checkpoint to resume from", directory);
   if (newest) {
@@ -170,8 +171,14 @@ std::optional<State> Checkpointer::resume(const Job& job, const std::string& dir
   }
   if (store) stores_.insert_or_assign(folder, std::move(*store));
   has_resumed_ = true;
+  if (job.run.elastic) unchecked_ = directory;
   if (job.ranks.rank() == 0) job.run.inform_user("checkpoint", message);
   return program_state;
+}
+
+void Checkpointer::after_join(Communicator& ranks, std::uint64_t step) {
+  collectives::agreed(ranks, [&] { checkpoints::require_step_of_pointer(unchecked_, step); });
+  unchecked_.clear();
 }
 
 }  // namespace tutti::synchronizer

@@ -331,7 +331,7 @@ CheckedState checked_state(State state, const Run& run, bool with_parameters) {
     const std::string stored = own.contains(setting_name) ? own.text(setting_name) : "";
     setting = continued_setting(run, stored);
     base::require(
-        !own.contains("checksum") || setting.means(Setting::from_text(stored), run.world.size()),
+        !own.contains("checksum") || setting.fits_state_of(Setting::from_text(stored), run.world.size()),
         "the state was saved with '{}', but this Synchronizer has '{}'; to resume with another method or "
         "codec, restore only State::common()",
         Setting::from_text(stored).shortest(run.world.size()).text(), run.given_setting.text());

@@ -17,24 +17,23 @@
 #include "synchronizer/checks.hpp"
 #include "synchronizer/hand_over.hpp"
 #include "synchronizer/payload.hpp"
+#include "synchronizer/rate_scaling.hpp"
 #include "synchronizer/saved_state.hpp"
 #include "synchronizer/state_format.hpp"
 
 namespace tutti::synchronizer {
 namespace {
 
-/// A run of unknown length gets no RateScaling. At the end of such a run, this function warns if the run was
-/// so short that its learning rate should have been scaled.
-void warn_of_short_steps(const Run& run) {
-  constexpr double tolerated = 1.2;
-  const bool is_affected = run.options.steps == 0 && run.step < methods::GlobalModel::ramp_steps &&
-                           !run.statistics.plan.starts_with("bsp");
-  if (!is_affected || run.statistics.shortfall <= tolerated || run.world.rank() != 0) return;
-  collectives::log_of(run.world)(
-      base::Level::warning,
-      "in this run of only {} steps, Adam's local steps may have been {:.1f} times shorter than DDP's; pass "
-      "steps= (SyncOptions::steps) so that tutti makes up for it, or raise the learning rate by that much",
-      run.step, run.statistics.shortfall);
+constexpr std::uint64_t max_flushing_steps = reducer::CodecStates::residual_release_steps;
+
+/// Returns the first flushing step of a warm-up that is not over yet, or the current step if that is later.
+/// Otherwise returns `forever`.
+std::uint64_t planned_flushing_step(const Run& run, std::span<const methods::Phase> phases) {
+  const std::uint64_t end = phases.back().first_step;
+  const bool has_one = run.step < end && !cannot_send_residuals(phases.front()) &&
+                       cannot_send_residuals(phases.back()) && keeps_residuals(run.codec);
+  if (!has_one) return Synchronizer::forever;
+  return std::max(run.step, end - std::clamp<std::uint64_t>(end / 2, 1, max_flushing_steps));
 }
 
 }  // namespace
@@ -51,7 +50,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
       staged_payload_(run_.workspace()) {
   for (std::size_t i = 0; i < run_.parameters.entries().size(); ++i)
     parameter_of_[run_.parameters.entries()[i].index] = i;
-  has_enabled_pace_ = is_elastic;  // the loop of an elastic run must handle jumps of the step anyway
+  has_enabled_pace_ = records_paces(options.research.replay);  // a replay skips the same steps
   adapt_to_phases();
   sent_before_ = communicator.traffic().bytes;
   if (!is_elastic && !options.hooks.defers_broadcast) broadcast_model();
@@ -59,8 +58,7 @@ Driver::Driver(Communicator& communicator, const std::vector<Synchronizer::Tenso
 
 void Driver::adapt_to_phases() {
   times_calls_ = run_.trace != nullptr || (is_lockstep() && depends_on_time());
-  run_.has_rate_scaling = phases_.back().may_scale_learning_rate && run_.options.adam_betas &&
-                          run_.options.steps < methods::GlobalModel::ramp_steps;
+  run_.scale_rate = RateScaling::suits(run_.options) ? phases_.back().scale_rate : methods::ScaleRate::off;
   if (has_enabled_pace_) enable_pace();
   choose_workspace(std::nullopt);
 }
@@ -68,7 +66,8 @@ void Driver::adapt_to_phases() {
 void Driver::use_setting(const Setting& setting) {
   if (setting == run_.setting()) return;
   run_.options.method = setting.method;
-  run_.codec = run_.options.reducer.codec = setting.codec;
+  run_.options.reducer.codec = setting.codec;
+  run_.codec = setting.codec_to_make(run_.world.size());
   phase_ = nullptr;
   phases_ = checked_phases(run_);
   adapt_to_phases();
@@ -184,7 +183,8 @@ void Driver::ready(std::size_t tensor) {
 }
 
 void Driver::average_in_replica() {
-  base::require(request_ && request_->wants_gradient && request_->replica_ranks > 1,
+  base::require(request_ && request_->wants_gradient &&
+                    (request_->replica_ranks > 1 || (request_->shares_gradient && run_.averages_in_passes())),
                 "average_in_replica() without a request for a gradient whose replica_ranks is above 1");
   base::require(run_.options.reducer.op == Op::average,
                 "average_in_replica() needs Op::average, since a further pass would add up the sum again");
@@ -279,7 +279,7 @@ void Driver::make_final_model() {
     if (stepper_) stepper_->close();
     average_model(nullptr);
   });
-  warn_of_short_steps(run_);
+  RateScaling::advise_at_end(run_);
 }
 
 void Driver::close() {
@@ -309,7 +309,7 @@ std::pair<State, State> Driver::save_run() {
   if (stepper_ && run_.elastic) stepper_->save_portable(common_method, own_method);
   if (stepper_ && !run_.elastic) stepper_->save(common_method, own_method);
   // The next phase starts with a new BufferExchange, so it must not restore the state of this one.
-  if (phase_ != &methods::phase_at(phases_, run_.step)) own_method.erase(buffers_prefix);
+  if (!is_in_phase()) own_method.erase(buffers_prefix);
   State common;
   common.set(setting_name, run_.setting().resolved(run_.world.size()).text());
   common.set_integer("step", run_.step);
@@ -331,9 +331,15 @@ Reducer* Driver::reducer_with_state() {
 State Driver::save_portable() {
   auto [state, own] = save_run();
   state.add("", own);
-  // A failed step may have left the residuals half updated, so they are dropped after a failure.
-  if (Reducer* const reducer = has_failed_ ? nullptr : reducer_with_state())
-    state.add(codec_prefix, reducer->save_local());
+  // A failed exchange leaves the residuals half updated, so they are dropped. On a GPU, the host cannot tell
+  // whether a failure has affected an exchange.
+  if (Reducer* const reducer = has_failed_ && run_.workspace().stream() ? nullptr : reducer_with_state()) {
+    try {
+      state.add(codec_prefix, reducer->save_local());
+    } catch (const InvalidArgument&) {  // the Reducer is in the middle of a step
+      if (!has_failed_) throw;
+    }
+  }
   return state;
 }
 
@@ -347,7 +353,9 @@ State Driver::save(bool gathers_codec) {
   process_.require_owner("Synchronizer::save");
   base::require(!is_finished_, "Synchronizer::save after finish()");
   require_own_model("save()");
-  base::require(is_between_steps() || has_failed_, "save() in the middle of a step; call next() first");
+  // An elastic run saves nothing that a gradient in transit changes.
+  base::require(is_between_steps() || has_failed_ || (run_.elastic && request_->wants_gradient),
+                "save() in the middle of a step; call next() first");
   const Seconds began = run_.clock.now();
   auto [state, own] = save_run();
   if (run_.elastic) {
@@ -374,7 +382,10 @@ State Driver::save(bool gathers_codec) {
 void Driver::restore(const State& saved) {
   require_own_model("restore()");
   base::require(is_between_steps(), "restore() in the middle of a step; call next() first");
-  const auto [state, setting] = checked_state(saved, run_, is_lockstep());
+  State of_this_job = saved;
+  of_this_job.erase(other_job_prefix);
+  auto [state, setting] = checked_state(std::move(of_this_job), run_, is_lockstep());
+  state.add("", hand_over_together(run_, saved));
   load(state, setting);
   if (!setting.means(run_.given_setting, run_.world.size()))
     run_.inform_user(
@@ -422,7 +433,16 @@ void Driver::load(const State& saved, const Setting& setting) {
     run_.has_codec_state = !run_.options.reducer.codec.empty() || !gathered.empty() || !local.empty();
     const State method = take_over(run_, methods::phase_at(phases_, run_.step), state);
     run_.version = method.find_integer(version_name).value_or(run_.step);
-    create_stepper(!method.contains(phase_has_begun));
+    enter_phase(!method.contains(phase_has_begun));
+    is_before_phase_ = run_.step > 0 && cannot_send_residuals(*phase_, method) &&
+                       has_residuals_on_any_rank(run_, gathered.empty() ? local : gathered);
+    if (is_before_phase_) {
+      run_.has_codec_state = true;
+      stepper_ = make_flushing_stepper(run_, bsp_, {}, max_flushing_steps);
+      run_.boundary = run_.step + 1;
+    } else {
+      create_stepper();
+    }
     stepper_->restore(method);
     restore_codec(gathered, local);
   });
@@ -431,13 +451,13 @@ void Driver::load(const State& saved, const Setting& setting) {
 void Driver::restore_codec(const State& gathered, const State& local) {
   Reducer* const reducer = stepper_->gradient_reducer();
   if (reducer == nullptr) {
-    // At the start of a phase, an uninterrupted run would not keep the residuals either.
-    if (reducer::has_codec_entries(gathered) && run_.step != phase_->first_step && run_.world.rank() == 0)
+    // Only research methods that exchange parameters in the background have no flushing steps.
+    if (reducer::has_codec_entries(gathered) && run_.world.rank() == 0)
       collectives::log_of(run_.world)(
           base::Level::warning,
           "the saved state has gradients that its codec has not sent yet, which the "
           "method '{}' cannot use; to keep them, first resume with bsp and without a codec for {} steps",
-          run_.options.method, reducer::CodecStates::residual_release_steps);
+          run_.options.method, max_flushing_steps);
     return;
   }
   if (!gathered.empty()) {
@@ -559,24 +579,45 @@ std::optional<Request> Driver::advance(bool has_data) {
 
 void Driver::set_boundary() {
   run_.boundary = phase_ == &phases_.back() ? Synchronizer::forever : std::next(phase_)->first_step;
+  run_.boundary = std::min(run_.boundary, planned_flushing_step(run_, phases_));
   if (run_.step < run_.options.steps) run_.boundary = std::min(run_.boundary, run_.options.steps);
 }
 
 void Driver::cross_boundary(bool has_data) {
-  if (stepper_ && phase_ == &methods::phase_at(phases_, run_.step)) return set_boundary();
+  const bool ends_warm_up = run_.step == planned_flushing_step(run_, phases_);
+  if (stepper_ && is_in_phase() && !ends_warm_up) return set_boundary();
   // Residuals carry over to the next phase's Reducer.
   Reducer* reducer = reducer_with_state();
   const State residuals = reducer != nullptr ? reducer->save_local() : State();
+  const bool was_flushing = is_before_phase_;
+  is_before_phase_ =
+      ends_warm_up || (stepper_ && cannot_send_residuals(methods::phase_at(phases_, run_.step)) &&
+                       has_residuals_on_any_rank(run_, residuals));
+  if (was_flushing && is_before_phase_) {
+    run_.boundary = run_.step + 1;
+    return;
+  }
   stepper_.reset();
   make_replicas_equal(run_, has_data);
   run_.updates = std::max(run_.updates, run_.step);
-  create_stepper(true);
+  enter_phase(true);
+  if (is_before_phase_) {
+    stepper_ = make_flushing_stepper(
+        run_, bsp_, residuals, ends_warm_up ? phases_.back().first_step - run_.step : max_flushing_steps);
+    run_.boundary = run_.step + 1;
+    return;
+  }
+  create_stepper();
   stepper_->begin();
   reducer = stepper_->gradient_reducer();
   if (reducer != nullptr && !residuals.empty()) reducer->restore_local(residuals);
 }
 
-void Driver::create_stepper(bool may_begin_phase) {
+bool Driver::is_in_phase() {
+  return !is_before_phase_ && phase_ == &methods::phase_at(phases_, run_.step);
+}
+
+void Driver::enter_phase(bool may_begin_phase) {
   if (!std::exchange(has_begun_, true)) begin_journal();
   phase_ = &methods::phase_at(phases_, run_.step);
   set_boundary();
@@ -587,6 +628,9 @@ void Driver::create_stepper(bool may_begin_phase) {
     if (phase_->momentum == methods::MomentumPolicy::rescale)
       scale_momentum(run_, 1.0F / static_cast<float>(run_.world.size()));
   }
+}
+
+void Driver::create_stepper() {
   const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase_->policy);
   const bool lets_buffers_drift = !phase_->is_lockstep() || (lockstep != nullptr && lockstep->graph);
   buffer_drift_.reset();
@@ -618,6 +662,7 @@ void Driver::begin_journal() {
       run_.replay =
           std::make_shared<Replay>(run_.options.research.replay, run_.world.size(), header, is_lockstep());
     });
+  if (run_.replay && !run_.replay->notice().empty()) run_.inform_user("replay", run_.replay->notice());
   run_.journal(journal_line(header));
 }
 

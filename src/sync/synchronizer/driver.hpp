@@ -190,11 +190,14 @@ class Driver {
   std::optional<Request> advance(bool has_data);
   void set_boundary();
 
+  /// Whether `stepper_` runs the phase of the current step.
+  bool is_in_phase();
   /// Advances Run::boundary, and creates a new stepper if a phase begins at this step. Collective.
   void cross_boundary(bool has_data);
 
   /// `may_begin_phase` is false if a restored state has the key `phase_has_begun`.
-  void create_stepper(bool may_begin_phase);
+  void enter_phase(bool may_begin_phase);
+  void create_stepper();
   void begin_journal();
 
   /// Writes the averaged model to the tensors, and saves the old values in `own` unless it is null.
@@ -216,6 +219,9 @@ class Driver {
   std::set<std::size_t> downloaded_;  ///< the parameters that ready() has copied in this request
   bool times_calls_ = false;          ///< whether the trace or Run::timer needs times
   methods::Phase* phase_ = nullptr;   ///< the phase that `stepper_` runs
+  /// Whether `stepper_` instead runs `bsp_` before that phase, for the flushing steps; see hand_over.hpp.
+  bool is_before_phase_ = false;
+  methods::LockstepPolicy bsp_;
   std::unique_ptr<Stepper> stepper_;
   std::optional<BufferDriftCheck> buffer_drift_;
   Seconds returned_at_{0};                       ///< if calls are timed, when next() last returned

@@ -10,8 +10,12 @@
 #include <variant>
 
 #include "base/error.hpp"
+#include "codecs/codec.hpp"
+#include "collectives/communicator/broadcast_state.hpp"
+#include "collectives/communicator/common_errors.hpp"
 #include "reducer/saved_format.hpp"
 #include "synchronizer/lockstep/delta_exchange.hpp"
+#include "synchronizer/lockstep/lockstep.hpp"
 #include "synchronizer/saved_state.hpp"
 
 namespace tutti::synchronizer {
@@ -125,7 +129,75 @@ bool exchanges_deltas(const Run& run, const methods::Phase& phase, const State& 
   return method.contains(plan_name) && method.contains(methods::global_model_name);
 }
 
+constexpr std::string_view replica_name = "replica";
+
+std::span<const float> replica_in(const State& rank, const Run& run) {
+  return array_of_size<float>(rank, replica_name, run.parameters.size());
+}
+
+/// Writes the mean of the saved replicas to the parameters, unless a replica has diverged. The parameters
+/// then stay as the program has loaded them. Returns their values.
+std::vector<float> write_mean_replica(const Run& run, std::span<const State> ranks) {
+  Workspace& host = workspace::host();
+  std::vector<float> loaded(run.parameters.size());
+  run.parameters.read(0, loaded);
+  std::vector<float> mean(loaded.size());
+  for (const State& rank : ranks) host.add(mean, replica_in(rank, run), 1 / static_cast<float>(ranks.size()));
+  const State method = ranks.front().part(method_prefix);
+  const auto progress_of = [&](std::vector<float> model) {
+    host.add(model, array_of_size<float>(method, methods::global_model_name, model.size()), -1);
+    return host.norm(model);
+  };
+  constexpr double max_progress_ratio = 8;
+  if (const bool is_sound = progress_of(mean) <= max_progress_ratio * progress_of(loaded); !is_sound)
+    return loaded;
+  run.parameters.write(0, mean);
+  return mean;
+}
+
+/// Calls hand_over() for the entries of hand_over_together(). `method` has the common entries of the method.
+State hand_over_parts(const Run& run, const State& parts, const State& method) {
+  const auto count = static_cast<Rank>(parts.integer("ranks"));
+  SavedJob job;
+  job.op = run.options.reducer.op;
+  bool has_replicas = method.contains(methods::global_model_name);
+  std::uint64_t step = 0;
+  for (Rank rank = 0; rank < count; ++rank) {
+    State& saved = job.ranks.emplace_back(parts.part(fmt::format("{}/", rank)).for_rank(rank));
+    has_replicas = has_replicas && saved.contains(replica_name);
+    step = saved.part(codec_prefix).find_integer("step").value_or(step);
+  }
+  for (State& saved : job.ranks) {
+    // A missing rank counts as one without residuals, so that those of the others keep their weight.
+    if (saved.part(codec_prefix).empty()) saved.add(codec_prefix, reducer::empty_state(step, count));
+    if (has_replicas) saved.add(method_prefix, global_model_in(method));
+  }
+  const std::vector<float> averaged =
+      has_replicas ? write_mean_replica(run, job.ranks) : std::vector<float>();
+  job.read_model = [&](std::optional<Rank> rank) {
+    const std::span<const float> values =
+        rank ? replica_in(job.ranks[static_cast<std::size_t>(*rank)], run) : averaged;
+    return std::vector<float>(values.begin(), values.end());
+  };
+  return hand_over(job);
+}
+
 }  // namespace
+
+State hand_over_together(const Run& run, const State& state) {
+  State parts = state.part(other_job_prefix);
+  if (parts.empty()) return {};
+  base::require(!run.elastic && run.options.hooks.defers_broadcast,
+                "the states of another job need SyncHooks::defers_broadcast, and a run that is not elastic");
+  const bool is_first = run.world.rank() == 0;
+  for (Rank rank = 1; rank < run.world.size(); ++rank)
+    parts.add("", collectives::broadcast_state(run.world, parts, rank, is_first));
+  State common;
+  collectives::agreed(run.world, [&] {
+    if (is_first) common = hand_over_parts(run, parts, state.part(method_prefix));
+  });
+  return collectives::broadcast_state(run.world, common, 0);
+}
 
 State hand_over(const SavedJob& job) {
   std::vector<State> codecs;
@@ -175,6 +247,35 @@ State take_over(Run& run, const methods::Phase& phase, const State& state) {
     workspace::host().add(values, std::span(update).subspan(first, values.size()));
   });
   return method;
+}
+
+// A codec that replaces the optimizer's momentum has residuals even if it has no plain error feedback.
+bool keeps_residuals(std::string_view codec) {
+  return !codec.empty() &&
+         (codecs::make_codec(codec)->has_feedback() || codecs::find_codec(codec).advice.without_momentum);
+}
+
+bool cannot_send_residuals(const methods::Phase& phase, const State& method) {
+  if (methods::has<methods::PlanningPolicy>(phase)) return !method.contains(plan_name);
+  const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);
+  return lockstep != nullptr && lockstep->payload == methods::Payload::parameters &&
+         !method.contains(methods::global_model_name);
+}
+
+bool has_residuals_on_any_rank(const Run& run, const State& codec) {
+  return collectives::on_any_rank(run.world, reducer::has_codec_entries(codec));
+}
+
+std::unique_ptr<Stepper> make_flushing_stepper(Run& run, methods::LockstepPolicy& bsp, const State& residuals,
+                                               std::uint64_t steps) {
+  // The link is slow, or the run would have no codec. So round to int8, as the last exchange of deltas does.
+  std::unique_ptr<Stepper> stepper =
+      make_gradient_stepper(run, bsp, run.world.size() > 1 ? "int8:feedback=off" : "");
+  if (residuals.empty()) return stepper;
+  Reducer& flushing = *stepper->gradient_reducer();
+  flushing.restore_local(residuals);  // those of another codec become pending
+  flushing.restore_local(reducer::released_within(flushing.save_local(), steps));
+  return stepper;
 }
 
 }  // namespace tutti::synchronizer

@@ -10,9 +10,9 @@
 namespace tutti::synchronizer {
 namespace {
 
-/// Whether a run without a codec may send the gradients of bf16 parameters as bf16. This halves the traffic
-/// between nodes, and gives the mean the same precision as under PyTorch's DDP. If the user has named an
-/// algorithm, the gradients stay in fp32, since the name refers to the uncompressed allreduce.
+/// Whether a run without a codec may send the bf16 gradients of bf16 parameters as bf16. This halves the
+/// traffic between nodes, and gives the mean the same precision as under PyTorch's DDP. If the user has named
+/// an algorithm, the gradients stay in fp32, since the name refers to the uncompressed allreduce.
 bool may_send_bf16(const Run& run, Communicator& ranks, std::string_view algorithm) {
   const collectives::CommunicatorState& state = collectives::state_of(ranks);
   const ReducerOptions& options = run.options.reducer;
@@ -24,8 +24,9 @@ bool may_send_bf16(const Run& run, Communicator& ranks, std::string_view algorit
          state.order_for(options.order) != Order::canonical && options.shards == 0 && algorithm.empty();
 }
 
+/// A program without a gradient buffer of its own writes fp32 values, unless its empty buffer declares bf16.
 bool is_compressible_bf16(const Tensors::Entry& entry) {
-  return entry.type() == DType::bf16 && entry.tensor.compress;
+  return entry.type() == DType::bf16 && entry.tensor.gradient.type == DType::bf16 && entry.tensor.compress;
 }
 
 /// Whether sending bf16 pays off, given that each change of type starts a new bucket. Within a node, the

@@ -20,21 +20,25 @@ namespace {
 constexpr base::StoredFormat journal_format{"journal", 6};
 
 /// Brings a line of a section to the current version. Version 5, of tutti 0.4 and 0.5, has the method, the
-/// codec and the plans without the options that had their defaults.
+/// codec and the plans without the options that had their defaults. A line gets a notice if its setting has
+/// the automatic outer momentum, whose rule has changed.
 void upgrade_journal_line(base::Json& line, std::uint64_t version) {
   if (version == journal_format.version) return;
   base::require(version == 5,
                 "it has format {}, which is older than tutti 0.4; use the release that wrote it", version);
-  const auto resolved = [](const Setting& spelled) {
-    State no_state;
-    return upgrade_method_of_version_1(no_state, spelled);
-  };
-  if (line.value("event", "") == "plan")
-    line["resolved"] = resolved(Setting::from_text(line.at("plan").get<std::string>())).text();
-  if (line.value("event", "") != "begin") return;
-  base::Json& options = line["options"];
-  const Setting setting = resolved({options.value("method", ""), options.value("codec", "")});
-  options.update({{"method", setting.method}, {"codec", setting.codec}});
+  const std::string event = line.value("event", "");
+  if (event != "plan" && event != "begin") return;
+  const Setting spelled =
+      event == "plan" ? Setting::from_text(line.at("plan").get<std::string>())
+                      : Setting{line["options"].value("method", ""), line["options"].value("codec", "")};
+  State no_state;
+  const Setting setting = upgrade_method_of_version_1(no_state, spelled);
+  if (event == "plan")
+    line["resolved"] = setting.text();
+  else
+    line["options"].update({{"method", setting.method}, {"codec", setting.codec}});
+  if (setting.method.find("outer-momentum=auto") != std::string::npos)
+    line["notice"] = std::string(notice_of_bounded_momentum);
 }
 
 /// Calls `read` with each upgraded line of the sections that begin after `step`, or with only their first
@@ -174,6 +178,10 @@ std::string timer_journal_line(std::size_t step) {
   return base::Json{{"event", "checkpoint_timer"}, {"step", step}}.dump();
 }
 
+bool records_paces(std::string_view journal) {
+  return journal.find(R"("event":"pace")") != std::string_view::npos;
+}
+
 std::string pace_journal_line(std::uint64_t step, const std::vector<double>& paces) {
   return base::Json{{"event", "pace"}, {"step", step}, {"paces", paces}}.dump();
 }
@@ -183,6 +191,7 @@ std::string plan_journal_line(std::uint64_t step, const std::string& plan, const
 }
 
 void Replay::begin(Rank ranks) {
+  notice_.clear();
   paces_.clear();
   plans_.clear();
   timer_steps_.clear();
@@ -198,9 +207,11 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
   // A journal has a section for each start of its run.
   const std::set<std::size_t> first_steps = read_sections(
       journal, header.step, false, fmt::format("replayed on {} ranks", ranks), [&](const base::Json& line) {
-        if (line.value("event", "") != "begin") return add_line(line);
-        begin(ranks);
-        mismatch = difference(header_in(line), header, ranks);
+        if (line.value("event", "") == "begin") {
+          begin(ranks);
+          mismatch = difference(header_in(line), header, ranks);
+        }
+        add_line(line);
       });
   base::require(first_steps.empty() || first_steps.contains(header.step),
                 "this run begins after step {}, but the recorded run began after step {}; a replay must "
@@ -220,6 +231,7 @@ Replay::Replay(std::string_view journal, Rank ranks, const JournalHeader& header
 
 void Replay::add_line(const base::Json& json) {
   const std::string event = json.value("event", "");
+  notice_ = json.value("notice", notice_);
   if (event == "round") add_round(json);
   if (event == "checkpoint_timer") timer_steps_.insert(json.at("step").get<std::size_t>());
   if (event == "plan") add_plan(json);

@@ -92,6 +92,9 @@ class Replay {
   /// Returns the plan that began after `step`, if there is one.
   std::optional<std::string> plan(std::uint64_t step) const;
 
+  /// Says why the replay cannot give the recorded results; empty if it can.
+  const std::string& notice() const { return notice_; }
+
  private:
   void begin(Rank ranks);
   void add_line(const base::Json& json);
@@ -106,9 +109,13 @@ class Replay {
   std::vector<std::map<std::pair<std::size_t, std::uint64_t>, std::size_t>> merged_;
   std::vector<std::vector<std::uint64_t>> last_steps_;  ///< for each rank, by interval
   std::set<std::size_t> timer_steps_;
+  std::string notice_;
   std::map<std::uint64_t, std::vector<double>> paces_;  ///< by step; see pace_journal_line()
   std::map<std::uint64_t, std::string> plans_;          ///< by step
 };
+
+/// Whether a rank has changed its pace in the run of this journal.
+bool records_paces(std::string_view journal);
 
 /// The functions below format lines of a journal.
 std::string journal_line(const JournalHeader& header);

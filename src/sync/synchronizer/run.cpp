@@ -37,7 +37,7 @@ Run::Run(Communicator& communicator, std::span<const Synchronizer::Tensor> tenso
       second_moments(tensors, {Tensors::Role::second_moment}, options, world, gpu.get()),
       trace(collectives::state_of(communicator).trace()),
       replica_map(world.size()),
-      codec(options.reducer.codec),
+      codec(setting().codec_to_make(world.size())),
       has_codec_state(!codec.empty()),
       batch_size{.global = static_cast<std::uint64_t>(world.size())} {
   if (!is_elastic) return;

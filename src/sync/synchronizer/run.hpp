@@ -189,6 +189,9 @@ struct Run : private base::NonCopyable {
   /// run, where rank numbers change, so that any process can load the checkpoint.
   Rank state_owner() const { return elastic ? 0 : world.rank(); }
 
+  /// Whether a synchronous step may call Synchronizer::average_in_replica(); see gradients.cpp.
+  bool averages_in_passes() const { return elastic && options.hooks.defers_broadcast; }
+
   /// Counts a merged exchange, advances `version`, and records the exchange in the statistics and the trace.
   /// `delayed` is set if the exchange was started in an earlier call of the Synchronizer. Call it before
   /// `step` is incremented for gradients, and afterwards for parameters.
@@ -245,7 +248,8 @@ struct Run : private base::NonCopyable {
 
   BatchSize batch_size;
   std::optional<float> learning_rate;
-  bool has_rate_scaling = false;  ///< whether local steps with automatic momentum have a RateScaling
+  /// Unless it is off, local steps with automatic momentum have a RateScaling.
+  methods::ScaleRate scale_rate = methods::ScaleRate::off;
   DriftCheck drift;
   ExchangeCounts exchanges;
   /// Driver::statistics() adds the counts of `exchanges` and the traffic on `world`.

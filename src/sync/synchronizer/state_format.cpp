@@ -14,6 +14,7 @@
 
 #include "base/error.hpp"
 #include "base/state.hpp"
+#include "codecs/resolved_codec.hpp"
 #include "synchronizer/checks.hpp"
 
 // This file describes old files, so it spells out their names and layouts instead of using today's.
@@ -74,8 +75,11 @@ Setting upgrade_method_of_version_1(State& state, Setting spelled, bool is_of_0_
   }
   for (const std::string& name : raw_reports) split_raw_reports(state, name);
   name_measured_codecs(state);
+  if (state.contains("method/automatic velocity of the center"))
+    state.set("method/notice", std::string(notice_of_bounded_momentum));
   if (is_of_0_4 || has_averaged_plainly(state))
     spelled.method = Setting{spelled.method}.continuing({"local:outer-momentum=0"}, ranks_of_any_job).method;
+  spelled.codec = codecs::resolved_codec(spelled.codec);  // deltas had the defaults for gradients
   return spelled.resolved(ranks_of_any_job);
 }
 

@@ -1,5 +1,7 @@
 #pragma once
 
+#include <string_view>
+
 #include "base/stored_format.hpp"
 #include "synchronizer/setting.hpp"
 #include "tutti/state.hpp"
@@ -9,6 +11,9 @@
 /// - It has no entry "setting", and its checksum covers the method and the codec as the user has spelled
 /// them.
 /// - Its `local` may be that of tutti 0.4, whose default was plain averaging.
+/// - Its automatic outer momentum had no bound, and scale-rate was on by default. Both rules changed what the
+///   program had asked for, so the run continues under today's, with its velocity. The upgrade adds the entry
+///   "method/notice", which the stepper prints.
 /// - The reports of an exchange in flight are raw bytes.
 /// - The codecs that `auto` has measured have numbers instead of names.
 namespace tutti::synchronizer {
@@ -16,6 +21,11 @@ namespace tutti::synchronizer {
 struct Run;
 
 inline constexpr base::StoredFormat state_format{"synchronizer state", 2};
+
+/// Tells the user of an upgraded state or journal why its results change.
+inline constexpr std::string_view notice_of_bounded_momentum =
+    "an older release recorded this run, so its results can differ: the outer momentum is now bounded, and "
+    "Adam's learning rate is scaled only with scale-rate=on";
 
 /// Brings a state to the current version, after verifying its old checksum. A caller that knows the spelling
 /// with which a state of version 1 was saved puts it into the entry "setting". Otherwise it must be the one

@@ -56,7 +56,7 @@ class Stepper : private base::NonCopyable {
   /// See Synchronizer::ready(). `parameter` is an index among the parameters, not among all tensors.
   virtual void ready(std::size_t /*parameter*/) {}
 
-  /// See Synchronizer::average_in_replica(). Only for a request whose `replica_ranks` exceeds 1.
+  /// See Synchronizer::average_in_replica(). Only for a request that this function allows.
   virtual void average_in_replica() {}
 
   /// Whether the reduction of this step's gradients has begun. The request can then no longer be withdrawn.

@@ -45,6 +45,9 @@ class Synchronizer::Impl {
   /// run, so calls on the other ranks must go through the Site.
   Site* site() { return site_ ? &*site_ : nullptr; }
 
+  /// Null unless this rank alone is a member of an elastic run.
+  Elastic* worker() { return elastic_ ? &*elastic_ : nullptr; }
+
   synchronizer::Payload payload() {
     continue_step();
     return site_ ? site_->payload() : driver().payload();
@@ -82,6 +85,10 @@ class Synchronizer::Impl {
     const Loop before = std::exchange(loop_, {});
     if (before.stage == Stage::held && (has_data || !before.request)) return before.request;
     std::optional<Request> request = visit([&](auto& self) { return self.next(until, has_data); });
+    if (checkpointer_.awaits_join() && !visit([](auto& self) { return self.is_stopped(); })) {
+      std::optional<Communicator> alone;
+      checkpointer_.after_join(own_ranks(alone), site_ ? site_->step() : driver().run().step);
+    }
     if (request) std::tie(request->rank, request->ranks) = share_of_data();
     return request;
   }
@@ -134,6 +141,11 @@ class Synchronizer::Impl {
     loop_.is_paused = was_open;
   }
 
+  void enable_pace() {
+    if (fixed_) return fixed_->enable_pace();
+    if (start == Start::none) member().enable_pace();
+  }
+
   void continue_step() {
     if (loop_.is_paused) begin(until_);
   }
@@ -145,10 +157,7 @@ class Synchronizer::Impl {
     fixed_ ? pause(name) : complete_step(name);  // a member must be able to save without waiting for others
     driver().require_checkpointable(name);
     std::optional<Communicator> alone;
-    Communicator& ranks = site_    ? site_->ranks()
-                          : fixed_ ? fixed_->run().world
-                                   : alone.emplace(make_solo_world());
-    return call(checkpointer_, synchronizer::Checkpointer::Job{sync, driver().run(), ranks});
+    return call(checkpointer_, synchronizer::Checkpointer::Job{sync, driver().run(), own_ranks(alone)});
   }
 
   /// Whether the program has asked for a step, and whether it has ever had data for one.
@@ -182,6 +191,11 @@ class Synchronizer::Impl {
         return tensor.name;
     }
     return {};
+  }
+
+  /// Returns the ranks that save and resume together. A worker with one rank creates them in `alone`.
+  Communicator& own_ranks(std::optional<Communicator>& alone) {
+    return site_ ? site_->ranks() : fixed_ ? fixed_->run().world : alone.emplace(make_solo_world());
   }
 
   Elastic& member() { return site_ ? site_->elastic() : *elastic_; }
@@ -291,6 +305,9 @@ void Synchronizer::ready(std::size_t tensor) {
 }
 
 void Synchronizer::average_in_replica() {
+  base::require(impl_->site() == nullptr, "average_in_replica() in a site, which averages in next()");
+  if (Elastic* const worker = impl_->worker())
+    return worker->usable("Synchronizer::average_in_replica").average_in_replica();
   impl_->driver().usable("Synchronizer::average_in_replica").average_in_replica();
 }
 
@@ -307,12 +324,13 @@ void Synchronizer::set_learning_rate(float rate) {
 }
 
 void Synchronizer::enable_pace() {
-  impl_->driver().enable_pace();
+  impl_->enable_pace();
 }
 
 bool Synchronizer::is_late(double wait_seconds) {
   if (impl_->site()) return false;  // no method of an elastic run gives up a gradient
   impl_->visit([&](auto& self) { self.usable("Synchronizer::is_late"); });
+  if (const Elastic* const worker = impl_->worker(); worker != nullptr && worker->has_failed()) return true;
   return impl_->driver().is_late(wait_seconds);
 }
 
@@ -355,6 +373,8 @@ SyncTraits Synchronizer::traits() const {
     traits.averages_parameters |=
         is_planned || !phase.adds_gradients() || methods::has<methods::RegistryPolicy>(phase);
     traits.has_outer_momentum |= is_planned || (lockstep != nullptr && lockstep->global_model.has_momentum());
+    traits.amplifies_jumps |= is_planned || (lockstep != nullptr && lockstep->global_model.has_momentum() &&
+                                             (has_codec || !lockstep->global_model.is_automatic()));
     traits.depends_on_gradients |= lockstep != nullptr && lockstep->vote;
     traits.changes_momentum |= phase.momentum != methods::MomentumPolicy::keep ||
                                (lockstep != nullptr && lockstep->momentum != methods::MomentumPolicy::keep);

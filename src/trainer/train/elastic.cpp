@@ -172,10 +172,7 @@ class Process {
     has_reported_wait_ = false;
     const bool was_in_run = std::exchange(has_joined_, true);
     // The directory may be from a fixed job, whose checkpoints another node has.
-    const std::optional<checkpoints::Pointer> pointer =
-        was_in_run ? std::nullopt : checkpoints::read_pointer(options_.output_dir);
-    if (pointer && pointer->label.position.step > step)
-      checkpoints::throw_elsewhere(options_.output_dir, *pointer);
+    if (!was_in_run) checkpoints::require_step_of_pointer(options_.output_dir, step);
     RunOutput& output = setup_.output();
     if (members_.rank() != 0) return output.close();
     // A checkpoint that this process has seen at its start is damaged or from elsewhere, or it would have its

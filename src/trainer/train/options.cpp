@@ -158,7 +158,7 @@ std::string describe_defaults() {
   return text + "  Some methods and codecs change both defaults; see --list-sync and --list-codecs.\n";
 }
 
-double baseline_loss(const data::Dataset& train, bool squared) {
+Baseline baseline_of(const data::Dataset& train, bool squared) {
   if (train.classes == 0) {
     const auto samples = static_cast<double>(train.samples());
     double sum = 0;
@@ -167,27 +167,29 @@ double baseline_loss(const data::Dataset& train, bool squared) {
       sum += static_cast<double>(target);
       squares += static_cast<double>(target) * static_cast<double>(target);
     }
-    return 0.5 * (squares / samples - sum / samples * (sum / samples));
+    return {.loss = 0.5 * (squares / samples - sum / samples * (sum / samples))};
   }
   std::vector<double> counts(train.classes);
   for (const std::uint32_t label : train.all_labels()) ++counts[label];
+  const auto labels = static_cast<double>(train.all_labels().size());
   double total = 0;
   for (const double count : counts) {
-    const double part = count / static_cast<double>(train.all_labels().size());
+    const double part = count / labels;
     if (count > 0) total += squared ? 0.5 * part * (1 - part) : -part * std::log(part);
   }
-  return total;
+  return {.loss = total, .error = 1 - std::ranges::max(counts) / labels};
 }
 
 double rmse(const data::Format& format, double loss) {
   return format.target_scale * std::sqrt(2 * loss);
 }
 
-std::string advice(const TrainOptions& options, const data::Split& data, double loss, std::size_t step) {
+std::string advice(const TrainOptions& options, const data::Split& data, const Baseline& guess, double loss,
+                   std::size_t step) {
   constexpr std::size_t first_steps = 100;  // any loss is possible at the start of a run
   if (step < first_steps) return "";
   const data::Dataset& train = data.train;
-  const double baseline = baseline_loss(train, options.loss == "squared");
+  const double baseline = guess.loss;
   if (loss < 0.97 * baseline) return "";
   const std::string problem =
       train.classes > 0

@@ -70,15 +70,20 @@ std::string chosen_values(const TrainOptions& before, const TrainOptions& after)
 /// Explains with_defaults() to users, for the help text.
 std::string describe_defaults();
 
-/// The mean loss of the best constant prediction: the class entropy for cross_entropy, or half the variance
-/// of real targets.
-double baseline_loss(const data::Dataset& train, bool squared);
+/// How well the best constant prediction does on a data set.
+struct Baseline {
+  double loss = 0;   ///< the class entropy for cross_entropy, or half the variance of real targets
+  double error = 0;  ///< the error rate of always predicting the most frequent class
+};
+
+Baseline baseline_of(const data::Dataset& train, bool squared);
 
 /// Converts a regression loss, which is half the MSE of scaled targets, to the RMSE in the target's unit.
 double rmse(const data::Format& format, double loss);
 
 /// Suggests a remedy if the model is not learning; otherwise empty. `loss` is the mean over the last epoch.
 /// Following the suggestions never leads in a circle.
-std::string advice(const TrainOptions& options, const data::Split& data, double loss, std::size_t step);
+std::string advice(const TrainOptions& options, const data::Split& data, const Baseline& guess, double loss,
+                   std::size_t step);
 
 }  // namespace tutti::train

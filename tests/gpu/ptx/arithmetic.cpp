@@ -198,6 +198,15 @@ Operation decode_floating(Mnemonic& mnemonic) {
   if (name == "neg") return lanewise_float<Float>([](Float a) { return -a; });
   if (name == "abs") return lanewise_float<Float>([](Float a) { return std::fabs(a); });
   if (name == "copysign") return lanewise_float<Float>([](Float a, Float b) { return std::copysign(b, a); });
+  // As in C, a number wins against NaN. Unlike there, -0 is less than +0.
+  if (name == "min")
+    return lanewise_float<Float>([](Float a, Float b) {
+      return a == b && std::signbit(a) ? a : a == b ? b : std::fmin(a, b);
+    });
+  if (name == "max")
+    return lanewise_float<Float>([](Float a, Float b) {
+      return a == b && std::signbit(a) ? b : a == b ? a : std::fmax(a, b);
+    });
   if (mnemonic.take("approx")) return decode_approximation<Float>(mnemonic);
   if (name == "fma" && mnemonic.take("rm")) return lanewise_float<Float>(&fma_rounded_down<Float>);
 

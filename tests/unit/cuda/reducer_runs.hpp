@@ -112,6 +112,8 @@ Outcome run(Communicator& world, Reducer& reducer, const ReducerScenario& scenar
   Outcome all;
   const std::size_t first = state.find_integer("step").value_or(0);
   for (std::size_t step = first; step < first + count; ++step) {
+    // On a device, a Reducer cannot tell the sparse result of a codec from a gradient without ready().
+    if (step + 1 == steps && !scenario.codec.empty()) reducer.clear();
     for (const std::size_t i : scenario.order) {
       if (step + 1 == steps && i == scenario.missing) continue;
       put(reducer.gradient(i), values_of(scenario.seed, world.rank(), step, i, scenario.counts[i]));

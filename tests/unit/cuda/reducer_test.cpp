@@ -12,6 +12,7 @@
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
 #include "support/local.hpp"
+#include "unit/compression/reducer/unready_gradients.hpp"
 #include "unit/cuda/reducer_runs.hpp"
 
 using namespace tutti;
@@ -31,6 +32,30 @@ TEST_CASE("a Reducer for gradients on devices gives the bits of one on the host"
     });
     for (const auto& device : setup.devices) CHECK(device->allocated() == 0);
   }
+}
+
+TEST_CASE("on devices, a written gradient is averaged or refused, and an untouched one counts as zero") {
+  fakes::Setup setup(2, false, 1);
+  run_local(2, setup.options, [&](Communicator& world) {
+    const auto api = setup.devices[static_cast<std::size_t>(world.rank())];
+    const cuda::StreamHandle stream(api);
+    const cuda::Memory pinned(api, cuda::Memory::Kind::pinned, unready_gradients::elements * sizeof(float));
+    const std::span host(reinterpret_cast<float*>(pinned.data()), unready_gradients::elements);
+    const auto copy = [&](std::span<float> to, std::span<float> from) {
+      api->copy(to.data(), from.data(), to.size_bytes(), stream.get());
+      api->synchronize(stream.get());
+    };
+    unready_gradients::Program program{.options = {.stream = stream.get()}};
+    program.write = [&](std::span<float> view, const std::vector<float>& values) {
+      std::ranges::copy(values, host.begin());
+      copy(view, host);
+    };
+    program.read = [&](std::span<float> view) {
+      copy(host, view);
+      return std::vector<float>(host.begin(), host.end());
+    };
+    unready_gradients::check_all_steps(world, program);
+  });
 }
 
 TEST_CASE("on devices, codecs give the bits of the host and keep the same residuals") {
@@ -71,7 +96,7 @@ TEST_CASE("a bucket of many parameters needs few kernel launches") {
   // and needs one launch for each rank to add its values.
   // blocktopk needs one for each encoding and each sum.
   // powersgd needs eight launches for its steps, and others for uncompressed parameters and the sums
-  // of both rounds.
+  // of both rounds. Each step also needs two launches to sample the old results.
   using Expected = std::pair<std::string, std::uint64_t>;
   for (const auto& [codec, expected] : {Expected{"int8", 3},
                                         {"ternary:rounding=stochastic", 3},
@@ -91,9 +116,10 @@ TEST_CASE("a bucket of many parameters needs few kernel launches") {
         Reducer reducer(world, parameters_of(scenario), options);
         reducer.finish();
         const std::uint64_t before = setup.device(world.rank()).launches();
+        for (std::size_t i = 0; i < scenario.counts.size(); ++i) reducer.ready(i);
         reducer.finish();
         if (reducer.bucket_count() != 1) throw Error("more than one bucket");
-        if (const auto launches = setup.device(world.rank()).launches() - before; launches != expected)
+        if (const auto launches = setup.device(world.rank()).launches() - before; launches != expected + 2)
           throw Error(fmt::format("{} launches", launches));
       });
       for (const auto& device : setup.devices) CHECK(device->allocated() == 0);

@@ -60,6 +60,7 @@ Bytes count_period(GpuNodes& job, const std::string& what, DType type = DType::f
       parameters.push_back({.name = std::to_string(end), .count = end - first});
       tensors.push_back(
           {.name = std::to_string(end), .values = {memory + first * size_of(type), end - first, type}});
+      tensors.back().gradient.type = type;
       first = end;
     }
     std::optional<Reducer> reducer;
@@ -121,7 +122,7 @@ TEST_CASE("the table of bytes in docs/guides/gpus.md is what the simulated GPUs 
        {"`Reducer`", "Reducer", DType::f32},
        {"`Reducer` with `int8`", "Reducer+int8", DType::f32},
        {"`bsp`", "bsp", DType::f32},
-       {"`bsp`, bf16 model", "bsp", DType::bf16},
+       {"`bsp`, bf16 model and gradients", "bsp", DType::bf16},
        {"`bsp+int8`, as in `compress()`", "bsp+int8", DType::f32},
        {"`local:period=4+int4`", "local:period=4+int4", DType::f32},
        {"the same with `delay=1`", "local:period=4:delay=1+int4", DType::f32},

@@ -212,7 +212,7 @@ TEST_CASE("a Synchronizer gives parameters on GPUs the bits of those on the host
        {"local:period=2:warmup=1:delay=2:outer-momentum=0.5+topk:density=0.1", DType::f16},
        {"local:period=2:pace=1,0.5+powersgd:rank=2", DType::f32},
        {"local:period=90:fragments=90:delay=1", DType::f32},  // some fragments are empty
-       {"local:period=2+dgc", DType::f32},
+       {"local:period=2+dgc:momentum=0.9", DType::f32},
        {"local:period=2+bf16", DType::f32},
        {"easgd:period=2", DType::f32},
        {"easgd:period=2+int8", DType::bf16},

@@ -48,18 +48,24 @@ struct ExchangeNeeds {
 /// Returns how many steps a plan needs for the progress of one bsp step. The formula was fitted to a small
 /// transformer with two to eight replicas, so the number of replicas is clamped. Other tasks lose more than
 /// that transformer as soon as they take local steps, so bsp gets a bonus.
+///
+/// That fit used long runs. A run also loses about one lag while its outer momentum builds up, which matters
+/// if it is short.
 double steps_needed(const Plan& plan, const Job& job, const PlanningPolicy& policy) {
   if (!plan.is_local)
     return (1 + 0.4 * policy.overhead * static_cast<double>(plan.codec)) / (1 + policy.overhead_of_bsp());
   const std::uint64_t lag =
       (plan.codec == Plan::sparse ? 2 : 1) * plan.schedule.period + 2 * plan.schedule.delay;
-  return 1 + 0.007 * (std::clamp(job.with(plan.replica).count, 2, 32) - 1) * static_cast<double>(lag);
+  const double in_long_run =
+      1 + 0.007 * (std::clamp(job.with(plan.replica).count, 2, 32) - 1) * static_cast<double>(lag);
+  return in_long_run *
+         (1 + (policy.steps > 0 ? static_cast<double>(lag) / static_cast<double>(policy.steps) : 0));
 }
 
 double seconds_of_bsp_step(const Plan& plan, const Job& job) {
   const ExchangeNeeds exchange(plan, job);
   const double transfer = std::max(0.0, exchange.bytes * job.seconds_per_byte - job.overlap);
-  return job.with(ReplicaScope::rank).steps.slowest + job.jitter + exchange.fixed + transfer +
+  return job.with(ReplicaScope::rank).steps.slowest + job.jitter + exchange.fixed + job.stall + transfer +
          job.buffer_bytes * job.seconds_per_byte;
 }
 
@@ -85,7 +91,7 @@ class LocalTimes {
     constexpr double link_utilization = 0.8;  // the rest is headroom
     const ExchangeNeeds needs(plan, job);
     const double transfer = needs.bytes * job.seconds_per_byte / link_utilization;
-    exchange_ = needs.fixed + transfer;
+    exchange_ = needs.fixed + job.stall + transfer;
     added_by_delay_ = transfer * (job.slowdown_of_delay - 1);
     // Taking deltas and merging them costs about as many passes over the model as int8 does.
     work_ = fragments_ * needs.work + job.parameters * job.codec_seconds[Plan::int8];
@@ -138,10 +144,11 @@ struct PlanSearch {
   }
 
   void consider_periods(Plan plan) {
-    // With too few exchanges, replicas learn no more than a single rank, so cap the period in short runs.
+    // With few exchanges, replicas learn little more than a single rank, and a run of fixed length cannot
+    // make up for that with more steps. A period of 4 loses little even in a short run.
     constexpr std::uint64_t min_periods = 16;
     const std::uint64_t cap =
-        std::clamp<std::uint64_t>(policy.steps > 0 ? policy.steps / min_periods : 1024, 16, 1024);
+        std::clamp<std::uint64_t>(policy.steps > 0 ? policy.steps / min_periods : 1024, 4, 1024);
     auto& [period, fragments, delay] = plan.schedule;
     for (std::uint64_t interval = (job.min_period + fragments - 1) / fragments;;
          interval += 1 + interval / 16) {
@@ -216,11 +223,15 @@ double bytes_of_exchange(const Plan& plan, const Job& job) {
   return ExchangeNeeds(plan, job).bytes;
 }
 
-double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job) {
-  const ExchangeNeeds needs(plan, job);
+double transfer_seconds_from(double exchange_seconds, const Plan& plan, const Job& job) {
   // If the latency and the codec explain nearly all of the time, the remainder is noise. The lower bound
   // keeps that noise from suggesting an infinite bandwidth.
-  const double transfer = std::max(exchange_seconds - needs.fixed, 0.1 * exchange_seconds);
+  return std::max(exchange_seconds - ExchangeNeeds(plan, job).fixed, 0.1 * exchange_seconds);
+}
+
+double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job) {
+  const ExchangeNeeds needs(plan, job);
+  const double transfer = transfer_seconds_from(exchange_seconds, plan, job);
   if (!plan.is_local) return (transfer + job.overlap) / needs.bytes;
   const double slowdown = plan.schedule.delay > 0 ? job.slowdown_of_delay : 1;
   return transfer / slowdown / (needs.bytes + (plan.schedule.fragments == 1 ? job.buffer_bytes : 0));

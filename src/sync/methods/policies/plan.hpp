@@ -68,6 +68,8 @@ struct Job {
   double jitter = 0;
   double latency = 0;           ///< the time of an allreduce of one value
   double seconds_per_byte = 0;  ///< the inverse bandwidth of an allreduce, per byte of its buffer
+  /// Further time of each exchange that does not grow with its size, such as waiting for a CPU.
+  double stall = 0;
   /// The time per byte of a delayed exchange, divided by `seconds_per_byte`. On GPUs, a delayed exchange goes
   /// through MPI or TCP, which may be much slower than NCCL.
   double slowdown_of_delay = 1;
@@ -87,14 +89,16 @@ struct Job {
 };
 
 /// Returns a cost that is proportional to the time to reach a given loss: the plan's step time, multiplied by
-/// the number of steps that the plan needs for the progress of one bsp step. The cost is good enough to rank
-/// plans, but not to predict a training time, so it is never printed.
+/// the number of steps that the plan needs for the progress of one bsp step. The cost is good enough to
+/// compare plans, but not to predict a training time.
 double cost_of(const Plan& plan, const Job& job, const PlanningPolicy& policy);
 /// Returns the cheapest of the plans that the job and the policy allow.
 Plan plan_for(const Job& job, const PlanningPolicy& policy);
 
 /// The size of the encoded buffer in one exchange.
 double bytes_of_exchange(const Plan& plan, const Job& job);
+/// Returns the part of the measured time of an exchange that the latency and the codec do not explain.
+double transfer_seconds_from(double exchange_seconds, const Plan& plan, const Job& job);
 /// Inverts the cost model: returns the Job::seconds_per_byte for which an exchange takes the measured time.
 /// For bsp, `exchange_seconds` is only the time after the backward pass has ended.
 double seconds_per_byte_from(double exchange_seconds, const Plan& plan, const Job& job);

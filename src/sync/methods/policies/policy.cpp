@@ -15,10 +15,6 @@ namespace {
 
 using workspace::Formula;
 
-double ramp_at(std::uint64_t step) {
-  return std::min(1.0, static_cast<double>(step) / static_cast<double>(GlobalModel::ramp_steps));
-}
-
 Footprint footprint_of(const LockstepPolicy& policy, Rank ranks, bool has_codec) {
   if (policy.payload == Payload::gradient && !policy.exchanges) return {};
   const bool sends_deltas = policy.sends_deltas(has_codec);
@@ -96,24 +92,27 @@ void GlobalModel::merge(std::span<float> replica, std::span<const float> mean, s
   workspace().move_towards(replica, values().subspan(first, replica.size()), options_.pull);
 }
 
-double GlobalModel::automatic_gain(const Exchange& exchange) {
-  return 1 + std::sqrt(exchange.replicas) * (1 - 1 / exchange.replicas) * ramp_at(exchange.step);
+double GlobalModel::automatic_gain(double replicas) {
+  return std::sqrt(replicas) * (1 - 1 / replicas);
 }
 
 void GlobalModel::move_by(std::size_t first, std::span<const float> delta, const Exchange& exchange) {
   if (is_automatic()) {
-    constexpr double lag = 32;  // steps
+    constexpr double lag = 16;  // steps
+    // Early deltas are large, and soon change their direction.
+    constexpr double ramp_steps = 100;
+    constexpr double bound = 1.5;
     const auto period = static_cast<double>(options_.automatic_period);
     const double h = period / (period + lag);
-    const auto kept = static_cast<float>(1 - h / std::sqrt(exchange.replicas));
-    const auto added = static_cast<float>(h * (1 - 1 / exchange.replicas) * ramp_at(exchange.step));
+    const double ramp = std::min(1.0, static_cast<double>(exchange.step) / ramp_steps);
     workspace().apply({.formula = Formula::lookahead,
                        .count = delta.size(),
                        .y = values().data() + first,
                        .x = delta.data(),
                        .z = memory_.automatic_velocity.span().data() + first,
-                       .a = added,
-                       .b = kept});
+                       .a = static_cast<float>(h * (1 - 1 / exchange.replicas) * ramp),
+                       .b = static_cast<float>(h / std::sqrt(exchange.replicas)),
+                       .c = static_cast<float>(bound * automatic_gain(exchange.replicas))});
   } else if (memory_.velocity.empty()) {
     workspace().add(values().subspan(first), delta, options_.rate);
   } else {
@@ -305,6 +304,16 @@ MomentumPolicy momentum_from(OptionParser& options) {
   return static_cast<MomentumPolicy>(
       options.index("optimizer-state", {"keep", "average", "reset"},
                     "What happens to each rank's optimizer state when the replicas are averaged"));
+}
+
+ScaleRate scale_rate_from(OptionParser& options) {
+  const bool is_on = options.flag(
+      "scale-rate", false,
+      "Raise Adam's learning rate for local steps, by up to a factor of 2, if the run has fewer than 500 "
+      "planned steps. This suits fine-tuning at a cautious learning rate, and needs the automatic outer "
+      "momentum");
+  if (is_on) return ScaleRate::on;
+  return options.is_given("scale-rate") ? ScaleRate::off : ScaleRate::suggested;
 }
 
 ReplicaScope replica_scope_named(std::string_view name) {

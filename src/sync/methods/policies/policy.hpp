@@ -49,6 +49,10 @@ enum class MomentumPolicy : std::uint8_t { keep, average, reset, rescale };
 enum class ReplicaScope : std::uint8_t { rank, node, site };
 inline constexpr std::array replica_scopes{ReplicaScope::rank, ReplicaScope::node, ReplicaScope::site};
 
+/// Whether Adam's learning rate is raised in a short run; see synchronizer::RateScaling. With `suggested`,
+/// the learning rate is unchanged, and the user is told about the option.
+enum class ScaleRate : std::uint8_t { off, suggested, on };
+
 /// The input of a policy's decisions in one step. All ranks see the same values.
 struct StepInfo {
   std::uint64_t step = 0;  ///< number of completed steps
@@ -85,15 +89,23 @@ inline constexpr std::string_view automatic_velocity_name = "automatic velocity 
 ///
 /// With the default options, this is plain averaging: the replica becomes the mean.
 ///
-/// **Automatic momentum** replaces the first two lines. With n replicas, a period H and h = H / (H + 32):
-/// - velocity = (1 - h / √n) · velocity + h · (1 - 1 / n) · min(1, step / 500) · (mean - g)
-/// - g = mean + velocity
+/// **Automatic momentum** replaces the first two lines. The mean of n replicas is less noisy than a single
+/// replica, so the global model can take a larger step. With a period H, h = H / (H + 16), the gain
+/// G = √n · (1 - 1 / n), and the mean delta d, each weight is updated like this:
+/// - extra = the velocity, clamped between 0 and 1.5 · G · d, and to ±|mean|
+/// - g = mean + extra
+/// - velocity += a · d - h / √n · extra, where a = h · (1 - 1 / n) · min(1, step / 100)
 ///
-/// The mean of n replicas is less noisy than a single replica, so the global model can take a larger step.
-/// The rule amplifies only the directions that persist over many exchanges, by a factor of 1 + √n · (1 - 1 /
-/// n), and remembers them for about √n · (H + 32) steps. Nesterov momentum amplifies the noise as well, which
-/// ruins runs with a short period or a constant learning rate. The constants were tuned on two small tasks;
-/// docs/reference/methods.md has the results on other tasks.
+/// A weight thus never moves against the mean delta, or without one, nor past zero. The velocity loses only
+/// what has been applied, so a direction that persists over many exchanges is amplified by 1 + G, even if
+/// noise or a sparse codec often holds the weight back. Nesterov momentum amplifies the noise as well, which
+/// ruins runs with a short period or a constant learning rate.
+///
+/// The term a · d is limited to ±(|velocity| + a · |mean| / 8). A jump, as when the program resets a weight,
+/// therefore hardly enters the velocity, which would amplify the part of the jump that a codec sends later.
+///
+/// The constants were tuned on small tasks. A larger bound destabilizes a GAN, and a shorter ramp hurts runs
+/// with few exchanges at a high learning rate. docs/results.md has the results.
 class GlobalModel {
  public:
   struct Options {
@@ -120,12 +132,8 @@ class GlobalModel {
     Array<bfloat16> automatic_velocity = Array<bfloat16>();
   };
 
-  /// The automatic momentum warms up over this many steps, because early deltas are large and soon change
-  /// their direction.
-  static constexpr std::uint64_t ramp_steps = 500;
-
-  /// Returns the factor by which the automatic momentum amplifies a persistent direction.
-  static double automatic_gain(const Exchange& exchange);
+  /// Returns the gain G of the automatic momentum for this number of replicas.
+  static double automatic_gain(double replicas);
 
   GlobalModel() = default;
 
@@ -351,8 +359,7 @@ struct Phase {
   /// `tutti train` prints this before the run
   std::string note = {};
   bool supports_membership = false;  ///< a copy of Method::supports_membership
-  /// Whether Adam's learning rate may be raised in a short run; see synchronizer::RateScaling.
-  bool may_scale_learning_rate = false;
+  ScaleRate scale_rate = ScaleRate::off;
 
   /// Whether ranks add up gradients in some steps. Otherwise only parameters are sent.
   bool adds_gradients() const;
@@ -463,6 +470,8 @@ std::uint64_t required_steps(const Setup& setup, std::string_view method);
 
 /// Reads the option "optimizer-state=keep|average|reset".
 MomentumPolicy momentum_from(OptionParser& options);
+/// Reads the option scale-rate.
+ScaleRate scale_rate_from(OptionParser& options);
 /// Converts a value of the option "replica".
 ReplicaScope replica_scope_named(std::string_view name);
 /// Reads the option "late=drop|carry|stale".

@@ -43,7 +43,7 @@ Replanner::Decision Replanner::decide(const Plan& current, const Review& review)
 Job Replanner::job_to_plan_for(const Plan& current, const Review& review) const {
   Job job = review.job;
   job.seconds_per_byte = trusted_seconds_per_byte(current, review);
-  if (review.has_one_rank) job.latency = job.seconds_per_byte = 0;
+  if (review.has_one_rank) job.latency = job.stall = job.seconds_per_byte = 0;
   job.seconds_per_byte = std::max(job.seconds_per_byte, newcomer_reserve * review.newcomer_seconds_per_byte);
   if (!current.is_local) return job;
   // A larger replica makes more ranks share their gradients. Those ranks need the same loss scale, as for a

@@ -79,6 +79,20 @@ bool is_same_method(std::string_view one, std::string_view other, Rank ranks) {
   return meaning_in_job(one, ranks) == meaning_in_job(other, ranks);
 }
 
+bool has_same_state(std::string_view one, std::string_view other, Rank ranks) {
+  const auto without_stateless_options = [ranks](std::string_view spec) {
+    std::string meaning = meaning_in_job(spec, ranks);
+    const auto erase = [&](std::string_view option) {
+      if (const auto at = meaning.find(option); at != std::string::npos)
+        meaning.erase(at, meaning.find(':', at + 1) - at);
+    };
+    erase(":scale-rate=");
+    if (meaning.starts_with("auto:")) erase(":pace=");
+    return meaning;
+  };
+  return without_stateless_options(one) == without_stateless_options(other);
+}
+
 std::string continued_method(std::string_view stored, std::string_view given, Rank ranks,
                              const PhaseCheck& check) {
   const Method& method = find_method(given);

@@ -21,6 +21,10 @@ std::string shortest_method(std::string_view spec, Rank ranks);
 /// Whether two specs do the same in this job.
 bool is_same_method(std::string_view one, std::string_view other, Rank ranks);
 
+/// Whether a run with one spec can continue from the full state of a run with the other. They may differ in
+/// scale-rate and in whether `auto` may skip steps, since no state depends on these options.
+bool has_same_state(std::string_view one, std::string_view other, Rank ranks);
+
 /// Throws InvalidArgument if a job cannot run these phases.
 using PhaseCheck = std::function<void(std::span<const Phase> phases)>;
 

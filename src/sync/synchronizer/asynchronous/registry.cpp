@@ -11,7 +11,6 @@
 #include "base/error.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
-#include "collectives/communicator/state.hpp"
 #include "net/handshake.hpp"
 #include "registry/client.hpp"
 #include "registry/server.hpp"
@@ -279,15 +278,12 @@ class RankClientStepper final : public Stepper {
     first_version_ = link_.version();
     ++interval_;
     has_begun_interval_ = false;
-    stop_signal_ = Work(collectives::state_of(signals_).mailbox().receive("request to stop", {}, std::nullopt,
-                                                                          interval_, {}, Seconds(0)));
+    stop_signal_ = signals_.receive_async(View(), std::nullopt, interval_, {.timeout = 0});
   }
 
   void signal_stop() {
-    collectives::CommunicatorState& signals = collectives::state_of(signals_);
-    for (Rank rank = 0; rank < signals.size(); ++rank) {
-      if (rank != signals.rank())
-        Work(signals.mailbox().send("request to stop", {}, rank, interval_, signals.timeout()));
+    for (Rank rank = 0; rank < signals_.size(); ++rank) {
+      if (rank != signals_.rank()) static_cast<void>(signals_.send_async(ConstView(), rank, interval_));
     }
   }
 

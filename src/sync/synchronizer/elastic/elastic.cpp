@@ -117,6 +117,12 @@ Elastic& Elastic::usable(std::string_view call) {
   return *this;
 }
 
+void Elastic::enable_pace() {
+  if (generation_ || std::exchange(has_enabled_pace_, true)) return;
+  members_.add_identity(base::lines_of({{"enable_pace()", "called"}}));
+  driver().enable_pace();
+}
+
 void Elastic::check_capacity() {
   if (!has_capacity_) require_capacity(*driver_, member_.log());
   has_capacity_ = true;
@@ -219,6 +225,16 @@ Elastic::SyncPoint Elastic::reach_sync_point() {
 
 void Elastic::ready(std::size_t tensor) {
   if (!has_failed_) survives([&] { driver_->ready(tensor); });
+}
+
+void Elastic::average_in_replica() {
+  if (has_failed_) return;
+  const base::SteadyClock clock;
+  timer_.add_computing(clock.now() - returned_at_, false);
+  member_.activity().begin(membership::Activity::Phase::exchanging);
+  survives([&] { driver_->average_in_replica(); });
+  member_.activity().begin(membership::Activity::Phase::computing);
+  returned_at_ = clock.now();
 }
 
 void Elastic::set_batch_size(std::uint64_t own, std::uint64_t global) {
@@ -409,6 +425,7 @@ void Elastic::drop_driver() {
 void Elastic::create_driver(Communicator& group) {
   driver_ = std::make_unique<Driver>(group, tensors_, options_, true);
   driver_->set_exchanges(exchanges_);
+  if (has_enabled_pace_) driver_->enable_pace();
 }
 
 void Elastic::create_solo_driver() {

@@ -55,8 +55,15 @@ class Elastic : private base::NonCopyable {
 
   std::optional<Request> next(std::uint64_t until, bool has_data);
   void ready(std::size_t tensor);
+  void average_in_replica();
+
+  /// Whether a failure has interrupted the open request, whose gradient the next call of next() discards.
+  bool has_failed() const { return has_failed_; }
+
   void set_batch_size(std::uint64_t own, std::uint64_t global);
   void request_stop();
+  /// Has an effect only before this process has joined. The run then admits only members that agree.
+  void enable_pace();
 
   bool is_stopped() const { return is_stopped_; }
 
@@ -140,6 +147,7 @@ class Elastic : private base::NonCopyable {
   bool has_failed_ = false;                  ///< whether a rank of the generation has failed
   bool has_timed_out_ = false;               ///< whether the last failure was a timeout of this rank
   bool has_dropped_exchange_ = false;        ///< whether the last generation ended during an exchange
+  bool has_enabled_pace_ = false;            ///< for the Driver of each generation
   bool has_capacity_ = false;                ///< whether check_capacity() has succeeded
   std::optional<std::uint64_t> generation_;  ///< the last generation that this process has entered
 

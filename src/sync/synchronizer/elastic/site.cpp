@@ -63,7 +63,7 @@ std::vector<Synchronizer::Tensor> Site::tensors_for_leader() const {
   for (const Tensors::Entry& entry : tensors_.entries()) {
     require_accessible(entry, options_);
     tensors.emplace_back(entry.tensor).values = {nullptr, 0, entry.tensor.values.type};
-    tensors.back().gradient = {};
+    tensors.back().gradient = {nullptr, 0, entry.tensor.gradient.type};
   }
   return tensors;
 }

@@ -15,6 +15,7 @@
 #include "compressed_allreduce/device.hpp"
 #include "membership/download.hpp"
 #include "methods/policies/replanner.hpp"
+#include "synchronizer/hand_over.hpp"
 #include "synchronizer/lockstep/job_meter.hpp"
 #include "synchronizer/payload.hpp"
 #include "synchronizer/saved_state.hpp"
@@ -114,7 +115,8 @@ void divide_outer_momentum(const methods::GlobalModel& global_model, double divi
 /// 1. **The first plan** depends on the step time. The first gradient is therefore computed before any plan
 ///    exists, while a probe measures the link. That gradient is then handed to the stepper of the plan.
 /// 2. Every few steps, a **review** gives all ranks the same measurements. From these, the Replanner of each
-///    rank makes the same decision.
+///    rank makes the same decision. A probe first confirms any fall of the bandwidth that would change the
+///    plan.
 /// 3. The ranks block only when **the plan changes**. They merge the exchange in flight, and pass the global
 ///    model, the outer momentum and the residuals on to the new plan. For **a return to bsp**, they instead
 ///    average their replicas and optimizer states. That is affordable, because bsp is chosen only on a fast
@@ -144,8 +146,10 @@ class PlanningStepper final : public Stepper {
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (delayed_) delayed_->has_data = has_data;
     if (!stepper_ && !run_.replay) meter_.start_probe();
     if (!stepper_ && has_data) {
+      first_until_ = until;
       if (first_payload_.empty()) first_payload_.assign_zeros(Payload::size_for(run_));
       return Request{.wants_gradient = true,
                      .shares_gradient = true,
@@ -176,18 +180,21 @@ class PlanningStepper final : public Stepper {
   }
 
   std::optional<Request> after_gradient(std::uint64_t until, bool is_computed) override {
-    if (!stepper_) {
-      choose_first_plan(true);
-      stepper_->begin_step(until, true);
-      stepper_->set_payload(std::exchange(first_payload_, Array<float>()));
-    }
+    if (!stepper_) begin_first_step(until);
     const Seconds began = run_.clock.now();
     const std::optional<Request> request = stepper_->after_gradient(until, is_computed);
-    if (!plan_.is_local) meter_.note_wait(began);
+    if (!plan_.is_local && !std::exchange(has_noted_wait_, false)) meter_.note_wait(began);
     return request;
   }
 
-  void after_update(std::uint64_t until) override { stepper_->after_update(until); }
+  void after_update(std::uint64_t until) override {
+    stepper_->after_update(until);
+    if (const std::optional<Switch> delayed = std::exchange(delayed_, std::nullopt)) {
+      last_seen_step_ = run_.step;
+      carry_out(*delayed);
+      hold_back_slow_newcomers();
+    }
+  }
 
   std::span<float> payload() override { return stepper_ ? stepper_->payload() : first_payload_.span(); }
 
@@ -197,7 +204,13 @@ class PlanningStepper final : public Stepper {
     stepper_->ready(parameter);
   }
 
-  void average_in_replica() override { stepper_->average_in_replica(); }
+  void average_in_replica() override {
+    if (!stepper_) begin_first_step(first_until_);
+    if (plan_.is_local && run_.elastic) return;  // the first request has not known the plan
+    const Seconds began = run_.clock.now();
+    stepper_->average_in_replica();
+    if (!plan_.is_local && !std::exchange(has_noted_wait_, true)) meter_.note_wait(began);
+  }
 
   bool is_sending() const override { return stepper_ && stepper_->is_sending(); }
 
@@ -232,6 +245,7 @@ class PlanningStepper final : public Stepper {
     save_plan(common);
     meter_.save(common);
     replanner_.save(common);
+    if (has_reported_straggler_) common.set_integer("reported_straggler", 1);
     stepper_->save_portable(common, own);
   }
 
@@ -240,6 +254,7 @@ class PlanningStepper final : public Stepper {
     if (!state.contains(plan_name)) return;
     local_since_ = std::min(run_.step, state.find_integer("local_since").value_or(run_.step));
     stays_local_ = state.contains("stays_local");
+    has_reported_straggler_ = state.contains("reported_straggler");
     meter_.restore(state);
     create_stepper(fitted_to_job(state.text(plan_name)));
     replanner_.restore(state);
@@ -248,6 +263,19 @@ class PlanningStepper final : public Stepper {
   }
 
  private:
+  struct Switch {
+    std::string plan;
+    bool has_data = true;
+    std::string reason;
+  };
+
+  /// Hands the first gradient to the stepper of the first plan.
+  void begin_first_step(std::uint64_t until) {
+    choose_first_plan(true);
+    stepper_->begin_step(until, true);
+    stepper_->set_payload(std::exchange(first_payload_, Array<float>()));
+  }
+
   void save_plan(State& common) const {
     common.set(plan_name, run_.statistics.plan);
     if (plan_.is_local) common.set_integer("local_since", local_since_);
@@ -322,10 +350,29 @@ class PlanningStepper final : public Stepper {
             .may_return = !stays_local_ && policy_.may_return.value_or(!run_.optimizer.entries().empty())};
   }
 
+  /// Whether the best plan depends on a fall of the bandwidth that has not been confirmed.
+  bool needs_probe() const {
+    const std::optional<double> confirmed = meter_.confirmed_if_doubted();
+    if (!confirmed) return false;
+    const auto best_for = [&](double seconds_per_byte) {
+      methods::Review review = last_review();
+      review.job.seconds_per_byte = seconds_per_byte;
+      const methods::Job job = replanner_.job_to_plan_for(plan_, review);
+      return methods::text_of(methods::plan_for(job, policy_), job);
+    };
+    return best_for(*confirmed) != best_for(meter_.job().seconds_per_byte);
+  }
+
   void review(bool has_data) {
     if (!meter_.knows_latency()) {
       if (!pause_and_measure(has_data)) return;
       if (plan_.is_local) meter_.measure_replicas(policy_.largest_replica);
+    }
+    if (meter_.confirmed_if_doubted() &&
+        Replanner(replanner_).decide(plan_, last_review()).action == Replanner::Action::change_plan &&
+        needs_probe()) {
+      if (!pause_and_measure(has_data)) return;
+      if (needs_probe()) meter_.confirm_bandwidth(plan_);
     }
     const Replanner before_review = replanner_;
     const auto [action, job, cheapest] = replanner_.decide(plan_, last_review());
@@ -344,22 +391,25 @@ class PlanningStepper final : public Stepper {
   void report_straggler(const Plan& best, const methods::Job& job) {
     constexpr std::uint64_t reviews_to_report = 4;
     constexpr double least_speedup = 1.2;
-    if (policy_.may_skip_steps.has_value() || reviews_with_straggler_ == reviews_to_report) return;
+    if (policy_.may_skip_steps.has_value() || has_reported_straggler_) return;
     methods::PlanningPolicy with_pace = policy_;
     with_pace.may_skip_steps = true;
     const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
-    const bool would_pay = steps.has_straggler() &&
-                           least_speedup * methods::cost_of(methods::plan_for(job, with_pace), job, policy_) <
-                               methods::cost_of(best, job, policy_);
-    reviews_with_straggler_ = would_pay ? reviews_with_straggler_ + 1 : 0;
+    double speedup = 1;
+    if (steps.has_straggler())
+      speedup = methods::cost_of(best, job, policy_) /
+                methods::cost_of(methods::plan_for(job, with_pace), job, policy_);
+    reviews_with_straggler_ = speedup > least_speedup ? reviews_with_straggler_ + 1 : 0;
     if (reviews_with_straggler_ < reviews_to_report) return;
+    has_reported_straggler_ = true;
     run_.inform_user(
         "auto",
-        fmt::format("rank {} is a straggler: its steps take {:.1f} times as long as those of the fastest "
-                    "rank, and the other ranks wait for it. To let it skip steps, use the method "
-                    "auto:pace=on, or in PyTorch loop over sync.batches(). The training loop must then "
-                    "have no collectives of its own between steps, which rules out Trainer and Lightning",
-                    meter_.slowest_rank(), steps.slowest / steps.fastest));
+        fmt::format(
+            "rank {} is a straggler: its steps take {:.1f} times as long as those of the fastest "
+            "rank, and the other ranks wait for it. The method auto:pace=on would let it skip steps, "
+            "and save about {:.0f} % of the training time. Use it only if all ranks have similar data, "
+            "and the training loop has no collectives of its own between steps",
+            meter_.slowest_rank(), steps.slowest / steps.fastest, 5 * std::floor(20 * (1 - 1 / speedup))));
   }
 
   void hold_back_slow_newcomers() const {
@@ -383,6 +433,7 @@ class PlanningStepper final : public Stepper {
 
   void change_plan(bool has_data, bool may_use_bsp) {
     if (!pause_and_measure(has_data)) return;
+    if (needs_probe()) meter_.confirm_bandwidth(plan_);
     methods::Job job = replanner_.job_to_plan_for(plan_, last_review());
     job.may_use_bsp = job.may_use_bsp && may_use_bsp;
     // An allreduce within a node or site counts as free until it has been measured. Measure it only if local
@@ -390,11 +441,13 @@ class PlanningStepper final : public Stepper {
     if (methods::plan_for(job, policy_).is_local) meter_.measure_replicas(policy_.largest_replica);
     job.replicas = replanner_.job_to_plan_for(plan_, last_review()).replicas;
     replanner_.note_planned_link(plan_, last_review());
+    meter_.note_planned_link();
     const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
+    const double latency = job.latency + job.stall;
     const std::string reason = fmt::format(
         "a step takes {:.3g}{} ms, and an allreduce of the model {:.3g} ms, with a latency of {:.3g} ms",
         1e3 * steps.fastest, steps.has_straggler() ? fmt::format(" to {:.3g}", 1e3 * steps.slowest) : "",
-        1e3 * (job.latency + job.seconds_per_byte * sizeof(float) * job.parameters), 1e3 * job.latency);
+        1e3 * (latency + job.seconds_per_byte * sizeof(float) * job.parameters), 1e3 * latency);
     switch_to_plan(methods::text_of(methods::plan_for(job, policy_), job), has_data, reason);
     hold_back_slow_newcomers();
   }
@@ -412,7 +465,28 @@ class PlanningStepper final : public Stepper {
   }
 
   void switch_to_plan(const std::string& plan, bool has_data, std::string_view reason) {
-    if (plan == run_.statistics.plan) return;
+    if (plan == run_.statistics.plan || delayed_) return;
+    const Switch next{plan, has_data, std::string(reason)};
+    if (begin_flushing_step(plan))
+      delayed_ = next;
+    else
+      carry_out(next);
+    run_.journal(
+        plan_journal_line(run_.step, plan, Setting::from_text(plan).resolved(run_.world.size()).text()));
+  }
+
+  /// Returns false if no flushing step must precede the plan; see hand_over.hpp.
+  bool begin_flushing_step(const std::string& plan) {
+    if (!stepper_ || plan_.is_local || !methods::plan_of(policy_of(plan), "").is_local) return false;
+    const State residuals = run_.has_codec_state ? gradient_reducer()->save_local() : State();
+    if (!has_residuals_on_any_rank(run_, residuals)) return false;
+    stepper_.reset();
+    stepper_ = make_flushing_stepper(run_, *plan_policy_, residuals, 1);
+    return true;
+  }
+
+  void carry_out(const Switch& next) {
+    const auto& [plan, has_data, reason] = next;
     State method;
     State residuals;
     const bool was_bsp = stepper_ && !plan_.is_local;
@@ -430,8 +504,6 @@ class PlanningStepper final : public Stepper {
     stepper_->restore(method);
     if (!plan_.is_local && !residuals.empty()) gradient_reducer()->restore_local(residuals);
     if (was_bsp && plan_.is_local) invalidate_uploads();
-    run_.journal(
-        plan_journal_line(run_.step, plan, Setting::from_text(plan).resolved(run_.world.size()).text()));
     run_.inform_user("auto", fmt::format("from step {} on, the method is {} ({})", run_.step, plan, reason));
   }
 
@@ -490,12 +562,16 @@ class PlanningStepper final : public Stepper {
   JobMeter meter_;
   Replanner replanner_;
   Array<float> first_payload_;
+  std::uint64_t first_until_ = 0;
+  bool has_noted_wait_ = false;  ///< whether a pass of the current step has been measured
   Plan plan_;
   std::optional<methods::LockstepPolicy> plan_policy_;  ///< the policy of the current plan
   std::unique_ptr<Stepper> stepper_;                    ///< null before the first plan
+  std::optional<Switch> delayed_;  ///< follows the current step, which is a flushing step
   std::uint64_t last_seen_step_;
   std::uint64_t local_since_;                 ///< the step at which the run last left bsp
   std::uint64_t reviews_with_straggler_ = 0;  ///< in a row; see report_straggler()
+  bool has_reported_straggler_ = false;
   bool awaits_comparison_ = false;  ///< from a return to bsp until the DriftCheck has compared the replicas
   bool stays_local_ = false;        ///< whether the replicas have ever differed after a return to bsp
 };

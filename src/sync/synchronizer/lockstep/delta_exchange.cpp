@@ -127,7 +127,7 @@ void warn_of_momentum(const Run& run, const Codec& codec) {
   collectives::log_of(run.world).once(
       base::Level::warning,
       "the codec '{}' applies a momentum of {:g} to the model updates of local SGD, which amplifies them and "
-      "often makes training diverge; use the codec topk, or add the option momentum=0 to the codec",
+      "often makes training diverge; give the codec the option momentum=0",
       run.codec, selection->momentum);
 }
 
@@ -342,7 +342,7 @@ void DeltaExchange::merge() {
   const std::vector<bool> has_sent = senders_in(flight.reports);
   const std::vector<bool> is_healthy = find_healthy_ranks(flight.reports, run_.replica_map);
   const auto own = static_cast<std::size_t>(run_.world.rank());
-  if (run_.has_rate_scaling) {
+  if (run_.scale_rate != methods::ScaleRate::off) {
     // Diverged replicas count here, because they train again in the next period.
     const std::vector<bool> everyone(has_sent.size(), true);
     replicas_ = std::max(1.0, weights_of(flight.reports, everyone, run_.replica_map).replicas);
@@ -610,7 +610,7 @@ void DeltaExchange::save(State& own) {
   State codecs;
   for (const Fragment& part : fragments_) part.sum->save(codecs);
   save_progress(own, codecs);
-  if (run_.has_rate_scaling) own.set_real("effective_replicas", replicas_);
+  if (run_.scale_rate != methods::ScaleRate::off) own.set_real("effective_replicas", replicas_);
   if (!flight_) return;
   const std::size_t i = flight_->fragment;
   own.set_integer(name_in(i, "in_flight_since"), flight_->sent_at);

@@ -24,11 +24,6 @@ class EndWatch final : public collectives::Operation {
 
   bool speaks_for_waiting_ranks() const override { return false; }
 
-  // There is nothing to cancel. Returning a function keeps the destructor of the Work from blocking.
-  std::function<void()> withdrawal() override {
-    return [] {};
-  }
-
  private:
   AsyncCalls calls_;
   std::shared_ptr<std::atomic<Seconds>> end_;
@@ -38,7 +33,10 @@ class EndWatch final : public collectives::Operation {
 
 EndTime::EndTime(Communicator& world, AsyncCalls calls) {
   collectives::ProgressEngine& engine = *collectives::state_of(world).runtime().progress;
-  watching_ = Work(engine.add(std::make_unique<EndWatch>(std::move(calls), end_), Seconds(0)));
+  const auto watch = engine.add(std::make_unique<EndWatch>(std::move(calls), end_), Seconds(0));
+  watching_ = {watch.get(), [watch](void*) {
+                 if (!watch->process().is_inherited()) collectives::ProgressEngine::cancel_now(*watch);
+               }};
 }
 
 Seconds EndTime::get() const {

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "collectives/progress_engine.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::synchronizer {
@@ -23,7 +24,7 @@ class EndTime {
 
  private:
   std::shared_ptr<std::atomic<Seconds>> end_ = std::make_shared<std::atomic<Seconds>>(Seconds::max());
-  Work watching_;
+  std::shared_ptr<void> watching_;  ///< cancels the operation, which would otherwise keep the engine alive
 };
 
 }  // namespace tutti::synchronizer

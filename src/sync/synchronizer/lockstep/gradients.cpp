@@ -1,7 +1,10 @@
 #include <memory>
 #include <optional>
+#include <string_view>
 #include <utility>
+#include <vector>
 
+#include "synchronizer/hand_over.hpp"
 #include "synchronizer/lockstep/gradient_sum.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
 #include "synchronizer/payload.hpp"
@@ -14,15 +17,27 @@ namespace {
 ///
 /// The Payload carries the Control, so these steps usually need no announcement. begin_exchange() has the
 /// exceptions.
+///
+/// **Passes.** If Run::averages_in_passes(), a step has one allreduce for each call of average_in_replica(),
+/// as a step of ReplicaGradient has. The step stays open meanwhile, so workers join only between the steps of
+/// the program. Each pass has an announcement, in which `has_data` says whether the rank contributes to it.
+/// The first announcement without a contributor ends the step, and its `vote` counts the ranks that want to
+/// apply the last mean.
+///
+/// An exchange that fails leaves the residuals half updated, so they are lost. In an elastic run, a codec
+/// with residuals therefore gets no gradient until the announcement has shown that all workers are still
+/// there.
 class GradientStepper final : public LockstepStepper {
  public:
-  GradientStepper(Run& run, methods::LockstepPolicy& policy)
+  GradientStepper(Run& run, methods::LockstepPolicy& policy, std::string_view codec)
       : LockstepStepper(run, policy),
-        sum_(run, run.world, make_gradient_reducer(run, run.world, run.codec, run.algorithm())) {
+        sum_(run, run.world, make_gradient_reducer(run, run.world, codec, run.algorithm())),
+        awaits_all_workers_(run.elastic && !run.workspace().stream() && keeps_residuals(run.codec)) {
     run.drift.begin(run.step);
   }
 
   std::optional<Request> begin_step(std::uint64_t until, bool has_data) override {
+    if (run_.averages_in_passes()) return begin_step_of_passes(has_data);
     if (!open_step(until, has_data)) return {};
     if (run_.replicas == Replicas::identical) run_.drift.before_step(replicas());
     if (has_data) return gradient_request(policy_.vote || has_exchange_);
@@ -37,12 +52,19 @@ class GradientStepper final : public LockstepStepper {
   void ready(std::size_t parameter) override {
     if (policy_.vote || !has_exchange_) return;
     begin_exchange();
-    sum_.send(parameter, own_control());
+    held_back_.push_back(parameter);
+    if (!awaits_all_workers_ || has_latest_announcement()) send_held_back();
   }
 
-  bool is_sending() const override { return sum_.is_sending(); }
+  void average_in_replica() override { make_pass(); }
+
+  bool is_sending() const override { return sum_.is_sending() || !held_back_.empty(); }
 
   std::optional<Request> after_gradient(std::uint64_t until, bool /*is_computed*/) override {
+    if (run_.averages_in_passes()) {
+      if (!has_mean_ || is_sending()) make_pass();
+      return close_passes(true);
+    }
     vote();
     return has_exchange_ ? reduce() : local_update(run_.step + 1 == until);
   }
@@ -87,18 +109,33 @@ class GradientStepper final : public LockstepStepper {
   void begin_exchange() {
     run_.exchanges.add_due(run_.step + 1);
     // A separate announcement is needed if ranks without data wait for one, if the payload is on a GPU, where
-    // the host cannot write the Control, or if BufferExchange needs its flag.
-    if (!is_announced_ && (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled())) announce();
+    // the host cannot write the Control, or if BufferExchange needs its flag. Residuals may need it too.
+    if (is_announced_) return;
+    if (run_.averages_in_passes())
+      announce(false, /*checks_buffers=*/false);  // the announcement that ends the step does so
+    else if (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled() || awaits_all_workers_)
+      announce();
+  }
+
+  void send_held_back() {
+    for (const std::size_t parameter : held_back_) sum_.send(parameter, own_control());
+    held_back_.clear();
   }
 
   Request reduce() {
+    average();
+    return update_request();
+  }
+
+  void average() {
     begin_exchange();
+    if (awaits_all_workers_) latest_announcement();
+    send_held_back();
     sum_.finish(own_control());
-    if (const std::optional<double> norm = sum_.take_norm())
+    // Further passes begin with the mean, so their gradients may be equal although the data differ.
+    if (const std::optional<double> norm = sum_.take_norm(); norm && !has_mean_)
       run_.elastic->same_data.compare(run_.world,
                                       run_.world.allgather_value(*norm, {.name = "norms of gradients"}));
-    if (run_.elastic) run_.elastic->same_data.count_step();
-    if (run_.replicas == Replicas::identical) run_.drift.after_sum(replicas(), has_data_);
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
     const auto ranks = static_cast<float>(run_.world.size());
@@ -108,6 +145,11 @@ class GradientStepper final : public LockstepStepper {
       sum.scale_for_fraction(all.weight);
     }
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
+  }
+
+  Request update_request() {
+    if (run_.elastic) run_.elastic->same_data.count_step();
+    if (run_.replicas == Replicas::identical) run_.drift.after_sum(replicas(), has_data_);
     run_.count_exchange({}, {});
     return {.shares_gradient = true,
             .blocks = buffers_.is_enabled(),
@@ -115,14 +157,49 @@ class GradientStepper final : public LockstepStepper {
             .update = ++run_.updates};
   }
 
+  // ---- Passes
+
+  std::optional<Request> begin_step_of_passes(bool has_data) {
+    has_data_ = has_data;
+    has_exchange_ = true;
+    is_announced_ = false;
+    if (run_.replicas == Replicas::identical && !has_mean_) run_.drift.before_step(replicas());
+    return has_data ? gradient_request(true) : close_passes(false);
+  }
+
+  void make_pass() {
+    average();
+    has_mean_ = true;
+    is_announced_ = false;
+  }
+
+  /// Takes part in the passes that other ranks still make. Returns nothing if no rank takes the step.
+  std::optional<Request> close_passes(bool has_data) {
+    has_data_ = false;
+    while (announce(has_data).wait().has_data > 0) {
+      if (!has_data) require_uneven_data();
+      Payload(run_, payload()).clear();
+      make_pass();
+    }
+    has_data_ = has_data;
+    has_mean_ = false;
+    if (latest_announcement().vote > 0) return update_request();
+    reach_sync_point();
+    return {};
+  }
+
   GradientSum sum_;
-  bool payload_asks_to_stop_ = false;  ///< in the current step
+  const bool awaits_all_workers_;
+  std::vector<std::size_t> held_back_;  ///< parameters that are ready, but not yet sent
+  bool has_mean_ = false;               ///< whether the current step has had a pass
+  bool payload_asks_to_stop_ = false;   ///< in the current step
 };
 
 }  // namespace
 
-std::unique_ptr<Stepper> make_gradient_stepper(Run& run, methods::LockstepPolicy& policy) {
-  return std::make_unique<GradientStepper>(run, policy);
+std::unique_ptr<Stepper> make_gradient_stepper(Run& run, methods::LockstepPolicy& policy,
+                                               std::string_view codec) {
+  return std::make_unique<GradientStepper>(run, policy, codec);
 }
 
 }  // namespace tutti::synchronizer

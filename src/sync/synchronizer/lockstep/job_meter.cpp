@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <bit>
 #include <utility>
 
 #include "base/median.hpp"
@@ -56,19 +57,24 @@ std::size_t probed_values(const Run& run) {
   return std::min(run.parameters.size(), static_cast<std::size_t>(std::clamp(values, fewest, most)));
 }
 
+/// Returns the median seconds of some allreduces of `values` on the slowest rank. Collective.
+double time_allreduce(const Run& run, Communicator& ranks, std::span<float> values, int times,
+                      bool is_delayed = false) {
+  double seconds = base::median_time(run.clock, times, [&] {
+    ranks.allreduce(values, Op::sum, run.sum_of("probe", run.workspace(), is_delayed));
+    await_gpu_collectives(ranks, run.workspace());
+  });
+  ranks.allreduce(seconds, Op::max, {.name = "time of the probe"});
+  return seconds;
+}
+
 /// Estimates the seconds of an allreduce of all gradients, by extrapolating from a smaller allreduce that
 /// takes some milliseconds. Collective.
 double time_gradient_allreduce(const Run& run, Communicator& ranks) {
   if (ranks.size() == 1) return 0;
   Array<float> values(run.workspace());
   const auto time_of = [&](std::size_t count) {
-    const std::span<float> sample = values.assign_zeros(count);
-    double seconds = base::median_time(run.clock, 3, [&] {
-      ranks.allreduce(sample, Op::sum, run.sum_of("probe of a replica", run.workspace()));
-      await_gpu_collectives(ranks, run.workspace());
-    });
-    ranks.allreduce(seconds, Op::max, {.name = "time of the probe"});
-    return seconds;
+    return time_allreduce(run, ranks, values.assign_zeros(count), 3);
   };
   constexpr double long_enough = 0.02;
   const std::size_t most = std::clamp<std::size_t>(run.parameters.size(), 1, 4 << 20);
@@ -146,6 +152,7 @@ JobMeter::JobMeter(Run& run)
       job_(job_on(collectives::state_of(run.world).topology(),
                   reducer::compresses_in_levels(run.world, run.options.reducer.order),
                   static_cast<double>(run.parameters.size()))),
+      has_network_(run.max_over_shards(shares_memory(run) ? 0 : 1) > 0),
       step_seconds_(static_cast<std::size_t>(run.world.size())) {
   own_.gradient_bits = bits_of_gradients(run, run.world);
   for (const ReplicaScope scope : {ReplicaScope::node, ReplicaScope::site}) {
@@ -153,6 +160,9 @@ JobMeter::JobMeter(Run& run)
     const bool is_refused = run.replicas_with(scope).count() != count;
     if (run.max_over_shards(is_refused ? 1 : 0) > 0) count = 0;
   }
+  // On a thin link, the measurement at the start of the job has taken longer than a busy CPU would explain.
+  constexpr double thin_link = 8 / 16e6;  // 16 Mbit/s
+  if (link_at_start(run).seconds_per_byte > thin_link) check_.trust(seconds_per_byte_at_start(run, job_));
   agree_with_shards();
 }
 
@@ -251,6 +261,11 @@ bool JobMeter::read_review(const methods::Plan& plan) {
   read_steps(plan);
   read_exchanges(plan);
   agree_with_shards();
+  // No probe would be larger than such an exchange.
+  if (plan_.timed > 0 &&
+      methods::bytes_of_exchange(plan, job_) >= methods::BandwidthCheck::largest_probe_bytes)
+    check_.trust(job_.seconds_per_byte);
+  correct_bandwidth();
   return plan_.timed > 0 && -reduced_.negated_step_count >= 2;  // a rank's first step is often slow
 }
 
@@ -285,6 +300,7 @@ void JobMeter::read_exchanges(const methods::Plan& plan) {
   const double seconds = plan_.average.add(base::lower_median(plan_.seconds));
   job_.overlap = base::lower_median(plan_.overlaps);
   job_.latency = std::min(job_.latency, seconds);
+  transfer_seconds_ = methods::transfer_seconds_from(seconds, plan, job_);
   const double found = methods::seconds_per_byte_from(seconds, plan, job_);
   methods::Job without_overlap = job_;
   without_overlap.overlap = 0;
@@ -308,15 +324,33 @@ void JobMeter::discount_bursts() {
   weight_of_start_ = kept_by_review * std::min(1.0, job_.seconds_per_byte / at_start);
 }
 
+void JobMeter::correct_bandwidth() {
+  check_.correct(job_, transfer_seconds_, run_.step);
+  // A single wait of the first probe says nothing about later exchanges. In shared memory, read_exchanges()
+  // ignores slow exchanges.
+  if (plan_.timed == 0 || !has_network_) job_.stall = 0;
+}
+
+std::optional<double> JobMeter::confirmed_if_doubted() const {
+  // The overlap with backward is no wait for a CPU, so it gives no reason for doubt.
+  methods::Job optimistic = job_;
+  if (plan_.timed > 0 && job_.overlap > 0)
+    optimistic.seconds_per_byte = std::min(job_.seconds_per_byte, least_seconds_per_byte_);
+  if (!check_.doubts(optimistic)) return {};
+  return check_.confirmed();
+}
+
 void JobMeter::agree_with_shards() {
   if (!run_.options.hooks.max_over_shards) return;
   double senders = job_.senders;
   double may_delay = job_.may_delay ? 1 : 0;
+  double confirmed = check_.confirmed();
   std::vector largest{&job_.parameters,     &senders,
                       &job_.latency,        &job_.seconds_per_byte,
                       &job_.bytes_per_rail, &job_.buffer_bytes,
                       &job_.overlap,        &least_seconds_per_byte_,
-                      &job_.gradient_bits,  &job_.slowdown_of_delay};
+                      &job_.gradient_bits,  &job_.slowdown_of_delay,
+                      &transfer_seconds_,   &confirmed};
   std::vector smallest{&job_.jitter, &job_.rails, &may_delay};
   for (double& seconds : job_.codec_seconds) largest.push_back(&seconds);
   for (auto& [count, steps, allreduce_seconds] : job_.replicas) {
@@ -332,6 +366,7 @@ void JobMeter::agree_with_shards() {
   for (double* const each : smallest) *each = -*agreed++;
   job_.senders = static_cast<Rank>(senders);
   job_.may_delay = may_delay > 0;
+  check_.trust(confirmed);
 }
 
 // ---- Before a change of plan
@@ -367,7 +402,8 @@ void JobMeter::read_probe() {
   const auto count = static_cast<std::size_t>(std::max(run_.max_over_shards(own_count), 1.0));
   const auto bytes = static_cast<double>(count * sizeof(bfloat16));
   const auto seconds = static_cast<double>(-reduced_.negated_probe_seconds);
-  job_.seconds_per_byte = std::max(seconds - 2 * job_.latency, 0.1 * seconds) / bytes;
+  transfer_seconds_ = std::max(seconds - 2 * job_.latency, 0.1 * seconds);
+  job_.seconds_per_byte = transfer_seconds_ / bytes;
   const double least = bytes < membership::burst_bytes ? seconds_per_byte_at_start(run_, job_) : 0;
 
   // On a fast link, the background probe has mostly measured waits for a CPU. A blocking allreduce is more
@@ -394,6 +430,7 @@ void JobMeter::measure_nccl() {
     job_.seconds_per_byte =
         std::max(seconds - job_.latency, 0.1 * seconds) /
         static_cast<double>(sizeof(float) * std::max<std::size_t>(run_.parameters.size(), 1));
+    check_.trust(job_.seconds_per_byte);
     // Before the first plan, it is unknown how much of the allreduce overlaps with backward. Assume half a
     // step until a review has measured it, so that the run does not give up uncompressed NCCL for a cost that
     // DDP would hide too.
@@ -402,6 +439,18 @@ void JobMeter::measure_nccl() {
       job_.slowdown_of_delay = std::max(1.0, of_hosts / job_.seconds_per_byte);
   }
   agree_with_shards();
+}
+
+void JobMeter::confirm_bandwidth(const methods::Plan& plan) {
+  // On GPUs, the probe must take the same route as the exchanges.
+  const bool is_delayed = plan.schedule.delay > 0;
+  const double slowdown = is_delayed ? job_.slowdown_of_delay : 1;
+  Array<float> values(run_.workspace());
+  check_.probe(job_, transfer_seconds_, run_.step, [&](double bytes) {
+    const auto count = 1 + static_cast<std::size_t>(bytes / slowdown / sizeof(float));
+    return run_.max_over_shards(time_allreduce(run_, run_.world, values.assign_zeros(count), 1, is_delayed));
+  });
+  correct_bandwidth();
 }
 
 void JobMeter::measure_replicas(ReplicaScope largest) {
@@ -419,6 +468,8 @@ void JobMeter::measure_replicas(ReplicaScope largest) {
 
 namespace {
 
+constexpr const char* confirmed_link_name = "measured/confirmed_seconds_per_byte";
+
 std::string key_of_codec_time(std::size_t codec) {
   return fmt::format("measured/codec={}", base::split_spec(methods::planned_codecs.at(codec)).first);
 }
@@ -426,6 +477,8 @@ std::string key_of_codec_time(std::size_t codec) {
 }  // namespace
 
 void JobMeter::save(State& common) const {
+  // The members of an elastic run agree only on the integers in a method's state.
+  common.set_integer(confirmed_link_name, std::bit_cast<std::uint64_t>(check_.confirmed()));
   if (own_.negated_latency == absent) return;
   common.set_real("measured/latency", static_cast<double>(-own_.negated_latency));
   for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i)
@@ -433,6 +486,7 @@ void JobMeter::save(State& common) const {
 }
 
 void JobMeter::restore(const State& state) {
+  check_.trust(std::bit_cast<double>(state.find_integer(confirmed_link_name).value_or(0)));
   if (!state.contains("measured/latency")) return;
   for (std::size_t i = 0; i < own_.codec_seconds.size(); ++i) {
     if (!state.contains(key_of_codec_time(i))) return;  // the job is then measured again

@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "collectives/topology.hpp"
+#include "methods/policies/bandwidth_check.hpp"
 #include "methods/policies/plan.hpp"
 #include "synchronizer/run.hpp"
 
@@ -41,6 +42,9 @@ void measure_codecs(methods::Job& job, bool on_gpu, const base::Clock& clock);
 /// - Under bsp, a rank that leaves one exchange early waits that much longer in the next. The second estimate
 ///   is therefore the longest whole step minus the longest computation, and the two estimates are averaged.
 ///
+/// That time may also have been spent waiting for a CPU, so a fall of the bandwidth must be confirmed before
+/// a plan rests on it; see methods::BandwidthCheck.
+///
 /// **With NCCL**, job() has the bandwidth of NCCL. Delayed exchanges use MPI or TCP instead, whose bandwidth
 /// the probe has measured. The ratio of the two is kept in Job::slowdown_of_delay, so the time of any
 /// exchange updates both bandwidths.
@@ -73,13 +77,23 @@ class JobMeter : private base::NonCopyable {
   /// Measures the latency and updates job() before a change of plan, with a few small blocking collectives.
   /// Nothing except the probe may be in flight. Returns false if no rank has data. Collective.
   bool measure_idle_link(const methods::Plan& plan, bool has_data);
+  /// Tests the bandwidth in job() with blocking allreduces, and corrects it. Call it after
+  /// measure_idle_link(). Collective.
+  void confirm_bandwidth(const methods::Plan& plan);
   /// Times an allreduce within each node and site that may become a replica. Call it after
   /// measure_idle_link(). Collective.
   void measure_replicas(methods::ReplicaScope largest);
+
+  /// Records that the next plan has been chosen for job().
+  void note_planned_link() { check_.note_plan(job_); }
+
   /// Forgets the exchanges of the previous plan.
   void begin_plan();
 
   const methods::Job& job() const { return job_; }
+
+  /// Returns the confirmed time per byte if the one in job() is doubted, and otherwise nothing.
+  std::optional<double> confirmed_if_doubted() const;
 
   /// Job::seconds_per_byte assumes that the link was busy during all of Job::overlap. This lower bound
   /// assumes that the link was idle until backward ended.
@@ -105,7 +119,8 @@ class JobMeter : private base::NonCopyable {
   /// The seconds per byte of the slowest newcomer's download; 0 if unknown.
   double newcomer_seconds_per_byte() const { return static_cast<double>(reduced_.newcomer_seconds_per_byte); }
 
-  /// These functions carry the latency and the codec times to the next generation of an elastic run.
+  /// These functions carry the latency, the codec times and the confirmed bandwidth to the next generation of
+  /// an elastic run.
   void save(State& common) const;
   void restore(const State& state);
 
@@ -162,13 +177,17 @@ class JobMeter : private base::NonCopyable {
   void read_steps(const methods::Plan& plan);
   void read_exchanges(const methods::Plan& plan);
   void discount_bursts();
+  void correct_bandwidth();
   void read_probe();
   void measure_nccl();
   void agree_with_shards();
 
   Run& run_;
   methods::Job job_;
+  bool has_network_;  ///< whether the ranks of any shard exchange over a network
   double least_seconds_per_byte_ = 0;
+  double transfer_seconds_ = 0;  ///< the measured time from which the bandwidth in `job_` is estimated
+  methods::BandwidthCheck check_;
   double weight_of_start_ = 1;  ///< see discount_bursts()
   PlanTimes plan_;
   std::unique_ptr<Probe> probe_;

@@ -10,9 +10,9 @@
 #include "synchronizer/lockstep/delta_exchange.hpp"
 #include "synchronizer/lockstep/gradient_sum.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
-#include "synchronizer/lockstep/rate_scaling.hpp"
 #include "synchronizer/lockstep/weights.hpp"
 #include "synchronizer/payload.hpp"
+#include "synchronizer/rate_scaling.hpp"
 #include "synchronizer/rounds/neighbor_exchange.hpp"
 #include "synchronizer/saved_state.hpp"
 
@@ -38,7 +38,8 @@ class LocalSgdStepper final : public LockstepStepper {
     run.statistics.pace = policy.pace.own;
     group_ranks();
     if (policy.sends_deltas(!run.codec.empty())) deltas_.emplace(run, policy, check_, own_steps_);
-    if (run.has_rate_scaling && policy.global_model.is_automatic()) scaling_.emplace(run);
+    if (run.scale_rate != methods::ScaleRate::off && policy.global_model.is_automatic())
+      scaling_.emplace(run);
   }
 
   void begin() override { start_global_model({}); }
@@ -200,6 +201,7 @@ class LocalSgdStepper final : public LockstepStepper {
         run_.replicas == Replicas::parameters_differ)
       run_.add_up(policy_.global_model.values(), "global model", Op::average);
     LockstepStepper::restore(state);
+    if (state.contains("notice")) run_.inform_user("local", state.text("notice"));
     own_steps_.last_with_data = state.find_integer(last_own_step_name).value_or(run_.step);
     // The saved batch size is relative to the mean over the old members, so it is invalid in a new
     // generation.

@@ -109,14 +109,15 @@ Control LockstepStepper::own_control() const {
   return {.has_data = has_data_ ? 1.0F : 0.0F, .weight = weight(), .stop = run_.stop_requested ? 1.0F : 0.0F};
 }
 
-Announcement& LockstepStepper::announce(bool vote) {
+Announcement& LockstepStepper::announce(bool vote, bool checks_buffers) {
   await_exchange();
   receive_buffers();
   Control control = own_control();
   if (vote) control.vote = 1;
   is_announced_ = true;
   return unread_.emplace_back(
-      run_.world, control, buffers_.is_enabled() ? std::optional(buffers_.reports_change()) : std::nullopt);
+      run_.world, control,
+      buffers_.is_enabled() ? std::optional(checks_buffers && buffers_.reports_change()) : std::nullopt);
 }
 
 const Control& LockstepStepper::latest_announcement() {
@@ -163,7 +164,7 @@ void LockstepStepper::restore(const State& state) {
 }
 
 std::unique_ptr<Stepper> make_stepper(Run& run, methods::LockstepPolicy& policy) {
-  return policy.payload == methods::Payload::gradient ? make_gradient_stepper(run, policy)
+  return policy.payload == methods::Payload::gradient ? make_gradient_stepper(run, policy, run.codec)
                                                       : make_parameter_stepper(run, policy);
 }
 

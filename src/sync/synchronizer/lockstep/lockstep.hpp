@@ -5,6 +5,7 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <string_view>
 
 #include "synchronizer/buffer_exchange.hpp"
 #include "synchronizer/payload.hpp"
@@ -27,6 +28,8 @@ class Announcement : private base::NonCopyable {
     work_.wait();
     return sum_.control;
   }
+
+  bool has_arrived() { return work_.test(); }
 
   bool reports_changed_buffers() {
     work_.wait();
@@ -102,9 +105,17 @@ class LockstepStepper : public Stepper {
   Request local_update(bool blocks, Rank replica_ranks = 1);
   /// Reads the announcements that are due after a step. If the step ends at `until`, all of them are due.
   void close_step(bool is_last);
+  /// Call this function when no rank has data. The ranks may have run out in different steps since the last
+  /// exchange, so they all advance to the highest step of any rank.
+  void reach_sync_point();
 
   Control own_control() const;
-  Announcement& announce(bool vote = false);
+  /// Without `checks_buffers`, the announcement reports no change of buffers.
+  Announcement& announce(bool vote = false, bool checks_buffers = true);
+
+  /// Whether the latest announcement is complete. Does not wait.
+  bool has_latest_announcement() { return unread_.empty() || unread_.back().has_arrived(); }
+
   /// Waits for the latest announcement, and returns its sum.
   const Control& latest_announcement();
 
@@ -135,15 +146,13 @@ class LockstepStepper : public Stepper {
   /// Reads all announcements except the last `kept`. If one contains a stop request, the function stops the
   /// run and reads the remaining announcements too.
   void read_announcements(std::size_t kept);
-  /// Call this function when no rank has data. The ranks may have run out in different steps since the last
-  /// exchange, so they all advance to the highest step of any rank.
-  void reach_sync_point();
 
   std::deque<Announcement> unread_;  ///< oldest first
   Control last_read_;
 };
 
-std::unique_ptr<Stepper> make_gradient_stepper(Run& run, methods::LockstepPolicy& policy);
+std::unique_ptr<Stepper> make_gradient_stepper(Run& run, methods::LockstepPolicy& policy,
+                                               std::string_view codec);
 std::unique_ptr<Stepper> make_parameter_stepper(Run& run, methods::LockstepPolicy& policy);
 
 }  // namespace tutti::synchronizer

@@ -22,6 +22,7 @@ void upgrade_checkpoint(State& state) {
   if (version == training_format.version) return;
   // Version 1 has the options as the user has spelled them. tutti 0.4 did not store --keep.
   const bool is_of_0_4 = !state.contains("options/--keep");
+  if (is_of_0_4) state.set_integer(keeps_present_name, 1);
   const synchronizer::Setting setting =
       synchronizer::upgrade_method_of_version_1(state, setting_in(state), is_of_0_4);
   if (state.contains("options/--sync")) store_setting(state, setting);

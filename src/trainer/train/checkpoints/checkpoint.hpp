@@ -23,6 +23,8 @@ inline constexpr base::StoredFormat training_format{"training checkpoint", 2};
 
 /// The entry of this prefix and a flag says that tutti has chosen the value of that option.
 inline constexpr std::string_view automatic_prefix = "automatic/";
+/// This entry says that --keep defaults to the number of checkpoints in the directory.
+inline constexpr const char* keeps_present_name = "automatic/--keep";
 
 /// Brings a State that has just been loaded to the current version of the format, and checks the types of all
 /// entries that ranks read without agreeing on errors. Throws NewerFormat or InvalidArgument.

@@ -97,13 +97,13 @@ void throw_no_checkpoint(const std::string& run, const std::string& note) {
 FoundCheckpoint find_checkpoint(const std::string& run) {
   const std::string path = path_of_run(run);
   CheckpointSearch search = search_checkpoint(path);
-  const std::optional<checkpoints::Pointer> pointer = checkpoints::read_pointer(path);
-  if (pointer && search.damage.empty() &&
-      (!search.found || checkpoints::label_of(search.found->checkpoint).position < pointer->label.position))
+  const auto elsewhere = checkpoints::find_elsewhere(
+      path, search.found ? std::optional(checkpoints::label_of(search.found->checkpoint)) : std::nullopt);
+  if (elsewhere && elsewhere->is_newer && search.damage.empty())
     base::fail<InvalidArgument>(
         "the newest checkpoint of '{}' is that of step {} on the node {}; run the command there, or name the "
         "file of an older checkpoint",
-        path, pointer->label.position.step, pointer->node);
+        path, elsewhere->pointer.label.position.step, elsewhere->pointer.node);
   if (!search.found) {
     base::require(search.damage.empty(), "{}", search.damage);
     throw_no_checkpoint(path, note_on_partial(path));

@@ -88,10 +88,10 @@ std::string agree_on_run(Communicator& world, const std::string& resume) {
   return run;
 }
 
-/// If neither the command nor the checkpoint has --keep, the user may have asked for every checkpoint that
-/// the directory has. Collective.
+/// Raises an omitted --keep to the number of checkpoints in the directory, if the checkpoint asks for that.
+/// Collective.
 void keep_present_checkpoints(Communicator& world, TrainOptions& options, Resumed& resumed) {
-  if (resumed.checkpoint.contains("options/--keep") || options.elastic) return;
+  if (!resumed.checkpoint.contains(keeps_present_name) || options.elastic) return;
   std::uint64_t present = 0;
   agreed(world, [&] {
     if (std::ranges::count(options.inherited, "--keep") == 0) return;

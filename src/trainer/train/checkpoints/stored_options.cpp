@@ -62,7 +62,7 @@ void keep_automatic_values(TrainOptions& options, const State& checkpoint, Rank 
     return base::text_of(&(options.*option.value)) == spelled_option(checkpoint, option.flag, ranks);
   };
   if (!std::ranges::all_of(automatic_options, is_unchanged) ||
-      !continued_setting(options, checkpoint, ranks).means(setting_in(checkpoint), ranks))
+      !continued_setting(options, checkpoint, ranks).fits_state_of(setting_in(checkpoint), ranks))
     return;
   for (const AutomaticOption& option : automatic_options) {
     if (checkpoint.contains(automatic_key(option.flag)))
@@ -88,7 +88,7 @@ void store_options(State& checkpoint, const TrainOptions& options, const TrainOp
 }
 
 bool keeps_method(const TrainOptions& options, const State& checkpoint, Rank ranks) {
-  return methods::is_same_method(continued_setting(options, checkpoint, ranks).method,
+  return methods::has_same_state(continued_setting(options, checkpoint, ranks).method,
                                  setting_in(checkpoint).method, ranks);
 }
 

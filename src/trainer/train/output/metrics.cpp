@@ -9,16 +9,11 @@
 #include "train/layouts/placement.hpp"
 
 namespace tutti::train {
-namespace {
 
-/// The error rate of always predicting the most frequent class.
-double baseline_error(const data::Dataset& train) {
-  std::vector<double> counts(train.classes);
-  for (const std::uint32_t label : train.all_labels()) ++counts[label];
-  return 1 - std::ranges::max(counts) / static_cast<double>(train.all_labels().size());
+const Baseline& Metrics::baseline() {
+  if (!baseline_) baseline_ = baseline_of(setup_.replica().data().train, setup_.options().loss == "squared");
+  return *baseline_;
 }
-
-}  // namespace
 
 Metrics::OpenEpoch Metrics::open_epoch(const TrainingStepper& stepper) const {
   OpenEpoch epoch = epoch_;
@@ -74,13 +69,12 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
 
 ModelQuality Metrics::quality(TrainingStepper& stepper, bool keeps_model) {
   const Test& tested = test(stepper, keeps_model);
-  const data::Dataset& train = setup_.replica().data().train;
-  const double baseline = baseline_loss(train, setup_.options().loss == "squared");
+  const Baseline& guess = baseline();
   // Both errors are relative to those of a constant prediction. A classifier is tested by its error rate,
   // since a few confident mistakes can dominate its loss.
-  const double training_error = recent_loss_.value_or(baseline) / baseline;
-  const double test_error = setup_.replica().classification() ? (1 - tested.accuracy) / baseline_error(train)
-                                                              : tested.loss / baseline;
+  const double training_error = recent_loss_.value_or(guess.loss) / guess.loss;
+  const double test_error =
+      setup_.replica().classification() ? (1 - tested.accuracy) / guess.error : tested.loss / guess.loss;
   constexpr double fitted = 0.5;
   constexpr double accurate = 0.25;
   constexpr double exploded = 100;
@@ -121,7 +115,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   metrics.test_accuracy = tested.accuracy;
   metrics.train_rmse = rmse(replica.data().format, metrics.train_loss);
   metrics.test_rmse = rmse(replica.data().format, metrics.test_loss);
-  metrics.advice = advice(setup_.options(), replica.data(), metrics.train_loss, step);
+  metrics.advice = advice(setup_.options(), replica.data(), baseline(), metrics.train_loss, step);
   summary_.last_epoch = metrics;
 
   setup_.output().logs().metrics(json_of(metrics, replica.classification()));

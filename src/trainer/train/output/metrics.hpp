@@ -70,7 +70,10 @@ class Metrics {
   /// called after each step only if steps are logged.
   std::uint64_t take_sent_bytes(const TrainingStepper& stepper);
 
+  const Baseline& baseline();
+
   Setup& setup_;
+  std::optional<Baseline> baseline_;  ///< of the training set
   Summary summary_;
   std::optional<Test> test_;
   std::vector<float> averaged_model_;

@@ -55,11 +55,11 @@ void require_no_run(const std::string& folder) {
       "'{}' has the model of another run. Continue that run with --resume {}, choose another "
       "--output-dir, or replace the run with --overwrite",
       folder, base::shell_word(folder));
-  if (const std::optional<checkpoints::Pointer> pointer = checkpoints::read_pointer(folder))
+  if (const auto elsewhere = checkpoints::find_elsewhere(folder))
     base::fail<InvalidArgument>(
         "'{}' belongs to another run, whose checkpoint of step {} is on the node {}. Continue that run with "
         "--resume {}, choose another --output-dir, or replace the run with --overwrite",
-        folder, pointer->label.position.step, pointer->node, base::shell_word(folder));
+        folder, elsewhere->pointer.label.position.step, elsewhere->pointer.node, base::shell_word(folder));
 }
 
 /// Shortens the name of the data for the name of a folder: "wine" for "/data/wine.csv.gz".

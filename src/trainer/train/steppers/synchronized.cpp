@@ -62,6 +62,8 @@ class SynchronizedStepper final : public TrainingStepper {
       : context_(context),
         elastic_(std::move(start.elastic)),
         sync_(make_synchronizer(sync_options(context, method, std::move(start.replay)))) {
+    // Every rank draws from the same samples, so none are neglected if a slow rank skips steps.
+    if (context.options.data_partition == "global") sync_.enable_pace();
     base::stamp(start_, synchronizer::state_format);
     if (elastic_) start_.set(synchronizer::setting_name, start.setting);
     if (elastic_ && start.run_id != 0) start_.set_integer(synchronizer::run_id_name, start.run_id);
@@ -186,11 +188,7 @@ class SynchronizedStepper final : public TrainingStepper {
 
  private:
   Synchronizer make_synchronizer(SyncOptions options) {
-    if (!elastic_) {
-      Synchronizer sync(context_.world, tensors_of(context_.replica), options);
-      sync.enable_pace();
-      return sync;
-    }
+    if (!elastic_) return {context_.world, tensors_of(context_.replica), options};
     options.uneven_data = true;  // a newcomer may find that no step is left
     options.hooks.pack_state = [this](bool with_optimizer) { return pack_state(with_optimizer); };
     options.hooks.unpack_state = [this](std::string_view bytes) { unpack_state(bytes); };
@@ -223,10 +221,16 @@ class SynchronizedStepper final : public TrainingStepper {
     elastic_->load_progress(state);
   }
 
+  /// Whether ranks may skip steps, or may have done so before the run was resumed.
+  bool may_have_pace() const {
+    const SyncTraits traits = sync_.traits();
+    return traits.skips_steps || traits.may_enable_pace;
+  }
+
   void follow_generation() {
     if (!elastic_ || generation_ == elastic_->members.generation()) return;
     generation_ = elastic_->members.generation();
-    skips_steps_ = sync_.traits().skips_steps;  // the run may have options that this command omits
+    may_have_pace_ = may_have_pace();  // the run may have options that this command omits
     elastic_->on_generation(sync_.step());
   }
 
@@ -250,7 +254,7 @@ class SynchronizedStepper final : public TrainingStepper {
   void compute_gradient(const Synchronizer::Request& request) {
     Replica& replica = context_.replica;
     // A slow rank stays in the epoch of the others. Epochs are shuffled, so it skips other samples in each.
-    const std::uint64_t number = skips_steps_ ? request.step : request.batch;
+    const std::uint64_t number = may_have_pace_ ? request.step : request.batch;
     if (elastic_) replica.set_rank(elastic_->members.rank(), elastic_->members.size());
     const ModelExecutor::Batch batch =
         replica.batch(number, [this](Seconds time) { return sync_.is_late(time.count()); });
@@ -309,7 +313,7 @@ class SynchronizedStepper final : public TrainingStepper {
   StepContext context_;
   std::optional<ElasticClient> elastic_;
   Synchronizer sync_;
-  bool skips_steps_ = sync_.traits().skips_steps;
+  bool may_have_pace_ = may_have_pace();
   std::uint64_t generation_ = 0;
   std::optional<State> final_state_;  ///< after finish(), which ends the Synchronizer
   std::optional<Synchronizer::Request> request_;

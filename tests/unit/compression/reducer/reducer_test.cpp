@@ -3,6 +3,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <array>
 #include <atomic>
 #include <limits>
 #include <mutex>
@@ -17,6 +18,7 @@
 #include "support/catch.hpp"
 #include "support/codecs.hpp"
 #include "support/local.hpp"
+#include "unit/compression/reducer/unready_gradients.hpp"
 
 using namespace tutti;
 
@@ -243,13 +245,62 @@ TEST_CASE("what only an earlier pass has added to a gradient counts in every ste
     for (int step = 0; step < 4; ++step) {
       for (const std::size_t i : {0U, 1U}) {
         if (i == 0 && step % 2 != 0) continue;
-        std::ranges::fill(reducer.gradient(i), 3.0F);
+        std::ranges::copy(std::array{3.0F, 1.0F, -2.0F, 3.0F}, reducer.gradient(i).begin());
         reducer.ready(i);
       }
       reducer.finish();
       base::require(reducer.gradient(0)[0] == (step % 2 == 0 ? 3.0F : 0.0F), "step {}: an old result", step);
       for (float& g : reducer.buffer()) g *= 0.5F;
     }
+  });
+}
+
+TEST_CASE("a written gradient is averaged or refused, and an untouched one counts as zero") {
+  const unready_gradients::Program program{.options = {.codec = GENERATE("", "bf16")},
+                                           .keeps_view = GENERATE(false, true),
+                                           .is_sparse = GENERATE(false, true)};
+  CAPTURE(program.options.codec, program.keeps_view, program.is_sparse);
+  run_local(2, {}, [&](Communicator& world) { unready_gradients::check_all_steps(world, program); });
+}
+
+TEST_CASE("a smaller constant gradient without ready() does not pass for a clipped result") {
+  const std::size_t count = GENERATE(1U, 100U);
+  run_local(1, {}, [&](Communicator& world) {
+    Reducer reducer(world, {{.name = "first", .count = count}, {.name = "last", .count = 3}});
+    std::ranges::fill(reducer.gradient(0), 1.0F);
+    reducer.ready(1);
+    reducer.ready(0);
+    reducer.finish();
+    std::ranges::fill(reducer.gradient(0), 0.5F);
+    reducer.ready(1);
+    CHECK_FALSE(unready_gradients::finishes_at_once(reducer));
+    reducer.ready(0);
+    reducer.finish();
+  });
+}
+
+TEST_CASE("a gradient without ready() is refused even if it looks like the last result") {
+  run_local(1, {}, [](Communicator& world) {
+    const auto write = [](Reducer& reducer, float value) { std::ranges::fill(reducer.gradient(0), value); };
+    Reducer repeats(world, {{"first", 4}, {"last", 4}});
+    write(repeats, 2);
+    repeats.finish();
+    write(repeats, 2);
+    CHECK_THROWS_WITH(repeats.finish(), ContainsSubstring("'first' is not ready"));
+
+    // Clipping would have come before the backward pass.
+    Reducer shrinks(world, {{"first", 4}, {"last", 4}});
+    write(shrinks, 2);
+    shrinks.ready(0);
+    shrinks.finish();
+    shrinks.ready(1);
+    write(shrinks, 1);
+    CHECK_THROWS_WITH(shrinks.finish(), ContainsSubstring("'first' is not ready"));
+
+    // The view has only the last of this rank's shards.
+    Reducer with_shards(world, {{"first", 4}}, {.shards = 2});
+    write(with_shards, 2);
+    CHECK_THROWS_WITH(with_shards.finish(), ContainsSubstring("for each of this rank's shards"));
   });
 }
 

@@ -72,6 +72,15 @@ TEST_CASE("each plan is valid, respects the limits of its job, and costs little 
   CHECK(cost_of(plan, job, policy) < 1.03 * least);
 }
 
+TEST_CASE("a run of known length gets at least 16 exchanges, or a period of at most 4") {
+  const std::uint64_t steps = GENERATE(10U, 40U, 64U, 150U, 600U, 5000U);
+  const Job job = job_with(GENERATE(2, 8), GENERATE(0.3, 0.05, 1e-4), 0.25, GENERATE(1e6, 1e9));
+  const std::uint64_t period = plan_for(job, {.steps = steps}).schedule.period;
+  CAPTURE(steps, period);
+  CHECK((steps / period >= 16 || period <= 4));
+  CHECK(period <= plan_for(job, {}).schedule.period + 1);
+}
+
 TEST_CASE("a plan has no fragments that leave too few rails for the work of the codec") {
   // With int4, the model has 576 KiB, and one rail needs two steps for its codec.
   Job job = job_with(4, 3, 0, 1 << 20);

@@ -93,18 +93,19 @@ TEST_CASE("a resumed method keeps the options that the user omits, as far as the
 }
 
 // Files of version 1 have the user's spelling, and their upgrade completes it with today's defaults. Before
-// you change one of these, make the upgrade functions write out the old value.
+// you change one of these, make the upgrade functions write out the old value. The exception is scale-rate,
+// whose old default changed the program's learning rate; see synchronizer/state_format.hpp.
 TEST_CASE("the defaults are those that files of version 1 rely on") {
   for (const char* const spec :
        {"async:merge=sum:quorum=2",
-        "auto:back-to-bsp=auto:overhead=0.1:pace=default:replica=site:scale-rate=on",
+        "auto:back-to-bsp=auto:overhead=0.1:pace=default:replica=site:scale-rate=off",
         "backup:backup=1:deadline=0:late=drop", "bsp:payload=gradient",
         "codistill:alpha=1:decay=keep:groups=2:lag=10:loss=kl:period=100",
         "cutoff:deviations=3:late=drop:predictor=deadline:window=20",
         "diloco:nesterov=on:outer-lr=0.7:outer-momentum=0.9:period=8",
         "easgd:alpha=0.5:beta=0.9:optimizer-state=keep:period=4",
         "gossip:graph=pairs:max-staleness=4:wait=off",
-        "local:nesterov=off:outer-lr=1:outer-momentum=auto:period=8:scale-rate=on:warmup=0",
+        "local:nesterov=off:outer-lr=1:outer-momentum=auto:period=8:scale-rate=off:warmup=0",
         "local:delay=0:fragments=1:optimizer-state=keep:pace=1:replica=rank:second-moment=0",
         "param-exchange:quorum=3",
         "registry:alpha=0.6:buffer=1:client=rank:period=20:proximal=0:staleness=polynomial:0.5",

@@ -1,5 +1,5 @@
 tutti_test(test_synchronizer THREADS SLOW_CASES SOURCES elastic_test.cpp sites_test.cpp local_test.cpp lockstep_test.cpp methods_test.cpp misuse_test.cpp own_codec_test.cpp auto_test.cpp
-           replay_test.cpp rounds_test.cpp state_test.cpp buffers_test.cpp short_runs_test.cpp replicas_test.cpp loop_test.cpp checkpoint_test.cpp transfer_plan_test.cpp
+           replay_test.cpp rounds_test.cpp state_test.cpp buffers_test.cpp short_runs_test.cpp outer_momentum_test.cpp replicas_test.cpp loop_test.cpp checkpoint_test.cpp transfer_plan_test.cpp
            rounds/contribution_slot_test.cpp rounds/neighbor_exchange_test.cpp rounds/quorum_rounds_test.cpp rounds/participants_test.cpp
            LAYERS synchronizer LIBRARIES tutti_simulation)
 set_tests_properties(test_synchronizer PROPERTIES COST 100)  # it would otherwise run alone at the end

@@ -10,6 +10,7 @@
 #include "support/amount.hpp"
 #include "support/shapes.hpp"
 #include "support/simulation.hpp"
+#include "support/skip.hpp"
 #include "synchronizer/driver.hpp"
 #include "synchronizer/lent_arrays.hpp"
 #include "unit/sync/synchronizer/toy.hpp"
@@ -43,6 +44,8 @@ struct Scenario {
   double inner_megabits = 1e5;  ///< within a site, or else a host
   double measured_seconds_per_byte = 0;
   bool enables_pace = true;  ///< whether the program calls Synchronizer::enable_pace()
+  /// The mean time for which a message waits for a CPU. A barrier on an idle link does not show this wait.
+  Seconds wait_for_cpu{0};
 };
 
 struct Outcome {
@@ -84,6 +87,12 @@ Outcome simulate(const Scenario& scenario) {
                             .jitter = scenario.jitter,
                             .inner_seconds_per_byte = 8e-6 / scenario.inner_megabits,
                             .measured_seconds_per_byte = scenario.measured_seconds_per_byte};
+  base::Random waits(1, 7);
+  Seconds last_gradient{0};
+  network.added_delay = [&] {
+    const bool is_busy = virtual_time::elapsed() < last_gradient + 2 * scenario.wait_for_cpu;
+    return is_busy ? scenario.wait_for_cpu * (0.5 + waits.unit()) : Seconds(0);
+  };
   const Shape shape(scenario.hosts);
   for (std::size_t rank = 0; rank < shape.nodes.size(); ++rank) {
     const auto& groups = shape.top_groups();
@@ -110,7 +119,9 @@ Outcome simulate(const Scenario& scenario) {
         return;
       }
       if (own == 0) outcome.times[current = request.step] = virtual_time::elapsed().count();
-      spend(world, Seconds(scenario.step_seconds(world.rank(), request.step)));
+      const Seconds computing(scenario.step_seconds(world.rank(), request.step));
+      last_gradient = std::max(last_gradient, virtual_time::elapsed() + computing);
+      spend(world, computing);
       const float target = sample(world.rank(), request.batch, 0);
       std::ranges::copy(w, g.begin());
       workspace::host().add(g, ones, -target);
@@ -262,6 +273,40 @@ TEST_CASE("auto plans again within twenty steps if the link becomes ten times sl
   require_same_replay(scenario, outcome);
 }
 
+TEST_CASE("auto takes waits for a CPU for latency, and still notices a link that slows down") {
+  const bool slows_down = GENERATE(false, true);
+  constexpr std::uint64_t change = 120;
+  const Outcome outcome =
+      simulate({.options = {.method = "auto"},
+                .ranks = 4,
+                .steps = 300,
+                .step_seconds = [](Rank, std::uint64_t) { return 0.01; },
+                .megabits = [=](std::uint64_t step) { return slows_down && step >= change ? 0.2 : 100; },
+                .size = 20'000,
+                .wait_for_cpu = Seconds(GENERATE(0.005, 0.02))});
+  INFO(outcome.journal);
+  // At 100 Mbit/s, int4 takes about a tenth of a step, so a sparse codec would save nothing.
+  const auto is_sparse = [](const std::string& plan) { return plan.find("blocktopk") != std::string::npos; };
+  CHECK(std::none_of(outcome.plans.begin(), outcome.plans.begin() + change, is_sparse));
+  CHECK(is_sparse(outcome.plans.back()) == slows_down);
+}
+
+TEST_CASE("auto spends no time on probes of a link that was known to be thin at the start") {
+  constexpr double megabits = 0.05;
+  Scenario scenario{.options = {.method = "auto"},
+                    .steps = 100,
+                    .step_seconds = [](Rank, std::uint64_t) { return 0.4; },
+                    .megabits = [](std::uint64_t step) { return megabits * noise_at(step, 99); },
+                    .latency = Seconds(0.025),
+                    .measured_seconds_per_byte = 8e-6 / megabits};
+  const Outcome known = simulate(scenario);
+  scenario.measured_seconds_per_byte = 0;
+  const Outcome probed = simulate(scenario);
+  CHECK(known.times[1] + 1 < probed.times[1]);
+  CHECK(probed.times[1] < known.times[1] + 5);
+  CHECK(step_time(known, 1) < 1.05 * 0.4);
+}
+
 TEST_CASE("auto follows a link that becomes faster, back to bsp if it knows the optimizer", "[slow]") {
   const std::string method = GENERATE("auto", "auto:back-to-bsp=on");
   const bool runs_out_of_data = GENERATE(false, true);
@@ -316,7 +361,7 @@ TEST_CASE("auto tries a denser codec more and more rarely if the link is too slo
   const auto dense_steps = std::ranges::count(outcome.plans, std::string("bsp"));
   CHECK((dense_steps > 0 && dense_steps < 30));
   CHECK(outcome.changes() <= 5);
-  CHECK(step_time(outcome, 0) < 1.1 * (usual_step + scenario.backward));
+  CHECK(step_time(outcome, 1) < 1.1 * (usual_step + scenario.backward));  // the first step has a probe
   require_same_replay(scenario, outcome);
 }
 
@@ -357,7 +402,7 @@ TEST_CASE("after a resume, auto does not take a long link for a thin one") {
       Synchronizer sync(world, {{.name = "w", .values = w}}, {.method = "auto"});
       while (sync.next(200)) spend(world, Seconds(0.02));
       if (resumes) sync.restore(sync.save());
-      while (sync.next(400)) spend(world, Seconds(0.02));
+      while (sync.next(500)) spend(world, Seconds(0.02));
       plan = sync.statistics().plan;
       sync.finish();
     });
@@ -551,7 +596,7 @@ TEST_CASE("wherever auto's merge of optimizers may break off, no first moment la
   });
 }
 
-TEST_CASE("auto knows that the gradients of a bf16 model cross nodes as bf16") {
+TEST_CASE("auto knows whether the gradients of a bf16 model cross nodes as bf16") {
   // In fp32, the exchange would take too long for plain bsp.
   const auto [type, plan] =
       GENERATE(table<DType, const char*>({{DType::bf16, "bsp"}, {DType::f32, "bsp+int8"}}));
@@ -559,7 +604,8 @@ TEST_CASE("auto knows that the gradients of a bf16 model cross nodes as bf16") {
   run_simulated(2, {}, [&, stored = type](Communicator& world) {
     collectives::state_of(world).lay_out(nullptr, world.rank());
     Values w(8);
-    const std::vector<Synchronizer::Tensor> tensors{{.name = "w", .values = {w.data(), w.size(), stored}}};
+    const std::vector<Synchronizer::Tensor> tensors{
+        {.name = "w", .values = {w.data(), w.size(), DType::bf16}, .gradient = {nullptr, 0, stored}}};
     const float bits = synchronizer::bits_of_gradients(synchronizer::Run(world, tensors, {}, false), world);
     if (world.rank() == 0) job.gradient_bits = static_cast<double>(bits);
   });

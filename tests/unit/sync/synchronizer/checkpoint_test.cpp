@@ -148,7 +148,8 @@ TEST_CASE("another number of ranks or another method begins at the mean of the r
                                          {4, "local:period=6:fragments=2:delay=1+int4"}}));
   CHECK(has_learned(on_ranks(ranks, [&, other = method](Communicator& world) {
     Trainer trainer(world, {.method = other});
-    CHECK(trainer.sync.resume(folder.path()).value().integer("position") == 100);
+    CHECK(trainer.sync.resume(folder.path()).value().integer("position") ==
+          state_with(world.rank() < 4 ? world.rank() : 0).integer("position"));
     CHECK(largest_difference(trainer.w, mean) < 1e-6F);
     CHECK(trainer.velocity == replicas[0].second);
     CHECK(trainer.last_batch[0] == 12 + 1.5F);
@@ -266,6 +267,34 @@ TEST_CASE("nodes without a shared directory resume from any of them, and never s
   CHECK_THROWS_WITH(run_on("ac", 11), ContainsSubstring("is that of step 9 on the node"));
   CHECK(run_on("ab", 11) == 9);
   CHECK(run_on("a", 12) == 11);
+}
+
+TEST_CASE("a worker whose directory points to another node needs that step from the run that it joins") {
+  const Folder folder;
+  LocalOptions two_nodes = local_options();
+  two_nodes.nodes = {0, 1};
+  run_local(2, two_nodes, [&](Communicator& world) {
+    Trainer trainer(world, {});
+    trainer.train(5).sync.checkpoint(folder.path(world.rank() == 0 ? "a" : "b"));
+    trainer.finish();
+  });
+  SECTION("a site without that node is refused on all its ranks") {
+    run_local(2, local_options(), [&](Communicator& site) {
+      Membership members(open_store(folder.path("store")));
+      Trainer trainer(members, site, {});
+      trainer.sync.resume(folder.path(site.rank() == 0 ? "c" : "b"));
+      CHECK_THROWS_WITH(trainer.sync.begin(), ContainsSubstring("is that of step 5 on the node"));
+    });
+  }
+  SECTION("another worker supplies the model") {
+    run_local(2, local_options(), [&](Communicator& world) {
+      Membership members(open_store(folder.path("store")), {.min_ranks = 2});
+      Trainer trainer(members, {});
+      trainer.sync.resume(folder.path(world.rank() == 0 ? "a" : "b"));
+      CHECK(trainer.sync.begin().value().step == 5);
+      world.barrier();
+    });
+  }
 }
 
 TEST_CASE("an elastic run continues from a fixed job, from its own checkpoint, and in a fixed job") {

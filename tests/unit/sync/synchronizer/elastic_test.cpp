@@ -11,6 +11,7 @@
 
 #include "support/amount.hpp"
 #include "support/folder.hpp"
+#include "support/skip.hpp"
 #include "tutti/shards.hpp"
 #include "unit/sync/synchronizer/toy.hpp"
 
@@ -258,6 +259,31 @@ TEST_CASE("when a process joins, no residual is lost or gains weight") {
   });
   Values expected(model_size);
   for (std::size_t i = 0; i < model_size; ++i) expected[i] = 8 * rate * target(i);
+  const std::vector<Values> models = run.models();
+  CHECK(all_equal(models));
+  CHECK(largest_difference(models.front(), expected) < 0.01F);
+}
+
+TEST_CASE("when a process dies between two steps, the others keep their residuals") {
+  // Only the survivors have gradients, and only before the death.
+  const std::string method = GENERATE("bsp", "local:period=2:warmup=10:outer-momentum=0");
+  const std::string codec = GENERATE("topk:density=0.1", "dgc:density=0.1:momentum=0");
+  CAPTURE(method, codec);
+  const auto target = [](std::size_t i) { return sample(0, 0, i); };
+  ElasticRun run({.method = method, .reducer = {.codec = codec}});
+  run.start(3, [&](Process& process) {
+    process.momentum = 0;
+    process.gradient = [&, i = std::size_t{0}](float, float, std::uint64_t batch) mutable {
+      return batch < 8 && process.members.rank() < 2 ? -target(i++ % model_size) : 0.0F;
+    };
+    process.train(60, [&](std::uint64_t step) {
+      if (step != 8 || process.members.rank() != 2) return;
+      std::this_thread::sleep_for(std::chrono::milliseconds(200));  // the others have their gradients by then
+      throw Dies{};
+    });
+  });
+  Values expected(model_size);
+  for (std::size_t i = 0; i < model_size; ++i) expected[i] = 8 * rate * target(i) * 2 / 3;
   const std::vector<Values> models = run.models();
   CHECK(all_equal(models));
   CHECK(largest_difference(models.front(), expected) < 0.01F);
@@ -592,6 +618,38 @@ TEST_CASE("a slow newcomer lowers its pace before its first exchange") {
   });
   CHECK(run.models().size() == 2);
   CHECK(pace < 0.5);
+}
+
+TEST_CASE("under auto, a slow member's data count in full unless the program has asked for a pace") {
+  skip_in_real_time();
+  const auto [method, enables_pace, skips] =
+      GENERATE(table<std::string, bool, bool>({{"auto", false, false},
+                                               {"auto:pace=off", true, false},
+                                               {"auto", true, true},
+                                               {"auto:pace=on", false, true}}));
+  const std::string first_plan = GENERATE("bsp", "local:period=4:pace=auto+int4");
+  CAPTURE(method, enables_pace, first_plan);
+  ElasticRun run({.method = method + ":back-to-bsp=off"});
+  constexpr std::uint64_t steps = 120;
+  std::atomic<int> started = 0;
+  std::atomic<std::uint64_t> slow_steps = 0;
+  run.start(2, [&, asks = enables_pace](Process& process) {
+    const bool is_slow = started++ == 1;
+    if (asks) process.sync.enable_pace();
+    State start;
+    start.set_integer("step", 1);
+    start.set_integer("ranks_differ", 0);
+    start.set("method/plan", first_plan);
+    process.sync.restore(start);
+    process.gradient = [=](float weight, float, std::uint64_t) { return weight - (is_slow ? 1.0F : 0.0F); };
+    process.train(1 + steps, [&](std::uint64_t) {
+      std::this_thread::sleep_for(std::chrono::milliseconds(is_slow ? 400 : 100));
+      if (is_slow) ++slow_steps;
+    });
+  });
+  const float fit = run.models().at(0)[0];
+  CHECK((slow_steps < steps) == skips);
+  CHECK(std::abs(fit - (skips ? 0.0F : 0.5F)) < 0.1F);
 }
 
 TEST_CASE("when the fastest member has died, a slow one takes every step") {

@@ -14,6 +14,7 @@
 #include "support/folder.hpp"
 #include "support/local.hpp"
 #include "support/skip.hpp"
+#include "synchronizer/replay.hpp"
 #include "tutti/synchronizer.hpp"
 
 namespace tutti {
@@ -37,8 +38,9 @@ struct Job {
   std::vector<std::int32_t> nodes;  ///< of each rank
   std::uint64_t until = 0;
   Op op = Op::average;
-  std::string plan = {};  ///< with which `auto` begins
-  float fault = 0;        ///< added to the last replica after step 10
+  std::string plan = {};     ///< with which `auto` begins
+  float fault = 0;           ///< added to the last replica after step 10
+  std::string journal = {};  ///< to replay
 };
 
 std::vector<std::int32_t> one_node(std::size_t ranks) {
@@ -62,7 +64,9 @@ Values train(const std::vector<Job>& jobs) {
                           tensor("tail", matrix_size + bias_size, model_size - matrix_size - bias_size)};
       tensors[0].rows = 16;
       tensors[1].compress = false;
-      Synchronizer sync(world, tensors, {.method = job.setting, .reducer = {.op = job.op}});
+      Synchronizer sync(
+          world, tensors,
+          {.method = job.setting, .reducer = {.op = job.op}, .research = {.replay = job.journal}});
       if (!job.plan.empty()) {
         State start = sync.save().common();
         start.set("method/plan", job.plan);
@@ -75,7 +79,8 @@ Values train(const std::vector<Job>& jobs) {
           g[i] = step->step < steps_with_gradient ? share * gradient_of(world.rank(), i) : 0;
         if (step->step == steps_with_gradient && world.rank() == world.size() - 1) w[0] += job.fault;
         // With such slow steps, auto never chooses a plan with an outer momentum.
-        if (job.setting == "auto") std::this_thread::sleep_for(std::chrono::seconds(1));
+        if (job.setting == "auto" && job.journal.empty())
+          std::this_thread::sleep_for(std::chrono::seconds(1));
         if (!sync.reduce()) continue;
         for (std::size_t i = 0; i < model_size; ++i) w[i] -= rate * g[i];
       }
@@ -126,6 +131,27 @@ const std::vector<Move> moves{{one_node(4), one_node(3)},
 
 constexpr std::uint64_t last_step = 300;
 const std::string plain_local = "local:period=4:outer-momentum=0";
+/// Each flushing step rounds twice to int8, and no gradient moves an element by more than 1.5 in all.
+constexpr float flushing_error = 2 * 1.5F / 254;
+
+/// Returns a job in which `auto` follows these plans, each for four steps.
+Job with_plans(const std::vector<std::string>& plans, const std::vector<std::int32_t>& nodes) {
+  std::string journal;
+  run_local(static_cast<Rank>(nodes.size()), {.nodes = nodes}, [&](Communicator& world) {
+    Values w(1);
+    SyncOptions options{.method = "auto"};
+    options.research.on_journal = [&](std::string_view line) {
+      if (journal.empty()) journal = std::string(line) + "\n";
+    };
+    Synchronizer sync(world, {{.name = "w", .values = w}}, options);
+    while (sync.next(1)) {
+    }
+    sync.finish();
+  });
+  for (std::size_t i = 0; i < plans.size(); ++i)
+    journal += synchronizer::plan_journal_line(4 * i, plans[i]) + "\n";
+  return {.setting = "auto", .nodes = nodes, .until = 24, .journal = journal};
+}
 
 }  // namespace
 
@@ -191,6 +217,63 @@ TEST_CASE("the residuals of a plan of auto reach the model") {
                    {"auto", one_node(3), last_step}});
 }
 
+TEST_CASE("the residuals of a warm-up reach the model, also through a checkpoint") {
+  for (std::size_t i = 0; i < codecs_with_feedback.size(); ++i) {
+    const std::string setting =
+        plain_local + (i % 2 == 0 ? ":warmup=16+" : ":warmup=24+") + codecs_with_feedback[i];
+    const auto& [before, after] = moves[i % moves.size()];
+    const Op op = i % 3 == 2 ? Op::sum : Op::average;
+    check_arrival({{setting, before, 30, op}}, flushing_error);
+    check_arrival({{setting, before, 10, op}, {setting, after, 30, op}}, flushing_error);
+  }
+  const std::string setting = plain_local + ":warmup=7+onebit";
+  const Values straight = train({{setting, {0, 0, 1}, 20}});
+  for (const std::uint64_t step : {4U, 5U, 6U, 7U})
+    CHECK(train({{setting, {0, 0, 1}, step}, {setting, {0, 0, 1}, 20}}) == straight);
+}
+
+TEST_CASE("the residuals of bsp reach the model if the run resumes with local SGD or auto") {
+  skip_in_real_time();
+  const std::string method =
+      GENERATE(values({plain_local, plain_local + ":fragments=2:delay=1+int4", std::string("auto")}));
+  const std::string first = GENERATE("bsp+topk:density=0.1", "bsp+onebit");
+  check_arrival({{first, one_node(3), 10}, {method, one_node(3), 50}}, flushing_error);
+  // The job in the middle takes no step.
+  check_arrival({{first, {0, 0, 1, 1}, 10}, {method, one_node(2), 10}, {method, {0, 1, 1}, 50}},
+                flushing_error);
+}
+
+TEST_CASE("the residuals of a sparse codec reach the model gradually before local SGD") {
+  const Job first{"bsp+topk:density=0.01", one_node(2), 10};
+  const Values before = train({first});
+  CHECK(largest_difference(before, whole_way(2)) > 10 * rate);
+  CHECK(largest_difference(before, train({first, {plain_local, one_node(2), 11}})) < rate);
+  CHECK(train({first, {plain_local, one_node(2), 20}, {plain_local, one_node(2), 50}}) ==
+        train({first, {plain_local, one_node(2), 50}}));
+  const std::string warm_up = plain_local + ":warmup=60+topk:density=0.001";
+  Values last = train({{warm_up, one_node(2), 30}});
+  for (const std::uint64_t step : {31U, 32U}) {
+    const Values next = train({{warm_up, one_node(2), step}});
+    CHECK(largest_difference(std::exchange(last, next), next) < rate);
+  }
+}
+
+TEST_CASE("the residuals reach the model whenever auto changes its plan") {
+  const std::vector<std::string> plans{"bsp+topk:density=0.1",
+                                       "bsp+onebit",
+                                       "bsp",
+                                       plain_local + "+topk:density=0.1",
+                                       plain_local + ":fragments=2:delay=1+onebit",
+                                       plain_local};
+  const std::vector<std::int32_t> nodes{0, 0, 1};
+  for (const std::string& first : plans) {
+    for (const std::string& second : plans) {
+      CAPTURE(first, second);
+      check_arrival({with_plans({first, first, second, second, plain_local}, nodes)}, flushing_error);
+    }
+  }
+}
+
 TEST_CASE("the momentum of dgc moves to other ranks") {
   // With a density of 1, each step would clear the momentum. With this one, hardly any is cleared, so the
   // model moves 1 / (1 - momentum) times as far as without it.
@@ -201,6 +284,17 @@ TEST_CASE("the momentum of dgc moves to other ranks") {
   std::ranges::transform(model, ratios, ratios.begin(), std::divides());
   std::ranges::sort(ratios);
   CHECK(ratios[model_size / 2] == Approx(2).epsilon(1e-3));
+}
+
+TEST_CASE("dgc does not amplify the deltas of local SGD, unless it is given a momentum") {
+  const std::string setting = plain_local + "+dgc:density=0.1";
+  check_arrival({{setting, one_node(3), last_step}});
+  check_arrival({{setting, one_node(3), 11}, {setting, one_node(2), last_step}});
+  check_arrival({{"bsp+dgc:density=0.1", one_node(3), 0}, {setting, one_node(3), last_step}});
+  const Values amplified = train({{setting + ":momentum=0.9", one_node(3), 60}});
+  CHECK(largest_difference(amplified, whole_way(3)) > 1);
+  // A resumed run keeps that momentum, although it is the default for gradients.
+  CHECK(train({{setting + ":momentum=0.9", one_node(3), 11}, {setting, one_node(3), 60}}) == amplified);
 }
 
 TEST_CASE("a diverged replica stays out of the model of another job") {

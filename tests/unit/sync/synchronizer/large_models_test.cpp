@@ -155,7 +155,7 @@ TEST_CASE("the state of local SGD stays where it is when members change") {
   constexpr std::size_t size = 20'000;
   const char* const method =
       GENERATE(as<const char*>(), "local:period=2:fragments=2:delay=1+int4",
-               "local:period=2:outer-momentum=0.5+dgc", "local:period=2:outer-momentum=0.5");
+               "local:period=2:outer-momentum=0.5+dgc:momentum=0.9", "local:period=2:outer-momentum=0.5");
   CAPTURE(method);
   fakes::Setup setup(3, false, 1, {}, {.open = true});
   run_local(3, setup.options, [&](Communicator& world) {
@@ -279,7 +279,8 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
   CAPTURE(method);
   const base::Log log(base::Level::error, "");
   const base::NetworkOptions network{.host_timeout = Seconds(600)};
-  std::array<membership::ControlEndpoint, 2> sources{{{"", network, log}, {"", network, log}}};
+  std::array<membership::ControlEndpoint, 2> sources{{{"", network, net::Credentials::create(network), log},
+                                                      {"", network, net::Credentials::create(network), log}}};
   CatchUp catch_up(size);
   std::size_t bytes = 0;
   const auto receive = [&](std::string message) {
@@ -343,7 +344,8 @@ TEST_CASE("a newcomer follows two ranks with short records, although one of them
 TEST_CASE("serving newcomers leaves the residuals of bsp on the GPU") {
   fakes::Setup setup(2, false, 1, {}, {.open = true});
   run_local(2, setup.options, [&](Communicator& world) {
-    membership::ControlEndpoint source("", {}, base::Log(base::Level::error, ""));
+    membership::ControlEndpoint source("", {}, net::Credentials::create({}),
+                                       base::Log(base::Level::error, ""));
     Walker walker(setup, world, true, 20'000);
     Driver driver(world, walker.tensors(), walker.options("bsp+int4"), true);
     driver.set_uploads(source.uploads());

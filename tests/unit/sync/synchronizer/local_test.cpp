@@ -36,7 +36,7 @@ double factor_of(std::uint64_t every) {
 std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, std::uint64_t delay,
                                       std::uint64_t steps) {
   constexpr std::uint64_t period = 10;
-  constexpr double h = period / (period + 32.0);
+  constexpr double h = period / (period + 16.0);
   double replicas = 0;
   double divisor = 0;
   for (const std::uint64_t each : every) {
@@ -57,10 +57,15 @@ std::vector<Values> expected_replicas(const std::vector<std::uint64_t>& every, s
       double mean = 0;
       for (std::size_t r = 0; r < w.size(); ++r)
         mean += factor_of(every[r]) * static_cast<double>(sent[r][i] - global_model[i]) / divisor;
-      const double u = (1 - h / std::sqrt(replicas)) * static_cast<double>(velocity[i]) +
-                       h * (1 - 1 / replicas) * std::min(1.0, static_cast<double>(step - delay) / 500) * mean;
+      const double v = velocity[i];
+      const double bound = 1.5 * std::sqrt(replicas) * (1 - 1 / replicas) * mean;
+      const double size = std::abs(static_cast<double>(global_model[i]) + mean);
+      const double extra = std::clamp(v, std::clamp(bound, -size, 0.0), std::clamp(bound, 0.0, size));
+      const double a = h * (1 - 1 / replicas) * std::min(1.0, static_cast<double>(step - delay) / 100);
+      const double limit = std::abs(v) + a * size / 8;
+      const double u = v + std::clamp(a * mean, -limit, limit) - h / std::sqrt(replicas) * extra;
       velocity[i] = simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(u)));
-      global_model[i] += static_cast<float>(mean + u);
+      global_model[i] += static_cast<float>(mean + extra);
       for (std::size_t r = 0; r < w.size(); ++r) w[r][i] += global_model[i] - sent[r][i];
     }
   }

@@ -140,24 +140,31 @@ TEST_CASE("average_in_replica() is refused where a step has no such passes") {
   CHECK_THROWS_WITH(on_hosts("a1:2", average), ContainsSubstring(reason));
 }
 
-TEST_CASE("gradients of bf16 parameters cross nodes as bf16, unless their bits are promised") {
+TEST_CASE("only bf16 gradients of bf16 parameters cross nodes as bf16, unless their bits are promised") {
   constexpr std::size_t count = 1 << 16;
   static constexpr float exact = 1 + 0x1p-12F;
-  const auto [hosts, order, has_fp32_rank, is_rounded] =
-      GENERATE(table<const char*, Order, bool, bool>({{"a1 a2", Order::levels, false, true},
-                                                      {"a1:2 a2:2", Order::levels, false, true},
-                                                      {"a1 a2", Order::canonical, false, false},
-                                                      {"a1 a2", Order::levels, true, false},
-                                                      {"a1:2", Order::levels, false, false}}));
-  CAPTURE(hosts, order, has_fp32_rank);
-  const auto results = on_hosts(hosts, [sum_order = order, is_mixed = has_fp32_rank](Communicator& world) {
-    std::vector<bfloat16> halves(count);
-    Values floats(count);
+  // The last rank has these types of weights and gradients, and the others have bf16.
+  const auto [hosts, order, weights, gradients, is_rounded] =
+      GENERATE(table<const char*, Order, DType, DType, bool>(
+          {{"a1 a2", Order::levels, DType::bf16, DType::bf16, true},
+           {"a1:2 a2:2", Order::levels, DType::bf16, DType::bf16, true},
+           {"a1 a2", Order::canonical, DType::bf16, DType::bf16, false},
+           {"a1 a2", Order::levels, DType::f32, DType::bf16, false},
+           {"a1 a2", Order::levels, DType::bf16, DType::f32, false},
+           {"a1 a2", Order::levels, DType::f16, DType::f32, false},
+           {"a1:2", Order::levels, DType::bf16, DType::bf16, false}}));
+  CAPTURE(hosts, order, weights, gradients);
+  const auto results = on_hosts(hosts, [sum_order = order,
+                                        of_last = std::pair(weights, gradients)](Communicator& world) {
+    Values memory(count);
     Values norm(8);
-    const auto values =
-        is_mixed && world.rank() == 1 ? Synchronizer::Values(floats) : Synchronizer::Values(halves);
-    Synchronizer sync(world, {{.name = "w", .values = values}, {.name = "norm", .values = norm}},
-                      {.reducer = {.order = sum_order}});
+    const auto [type, gradient_type] =
+        world.rank() == world.size() - 1 ? of_last : std::pair(DType::bf16, DType::bf16);
+    Synchronizer sync(
+        world,
+        {{.name = "w", .values = {memory.data(), count, type}, .gradient = {nullptr, 0, gradient_type}},
+         {.name = "norm", .values = norm}},
+        {.reducer = {.order = sum_order}});
     sync.next(1);
     const std::uint64_t before = sync.statistics().sent_bytes;
     std::ranges::fill(sync.gradients(), exact);
@@ -172,6 +179,32 @@ TEST_CASE("gradients of bf16 parameters cross nodes as bf16, unless their bits a
     CHECK(of_fp32 == exact);
     if (std::string_view(hosts) == "a1 a2") CHECK(bytes / count == (is_rounded ? 2 : 4));
   }
+}
+
+TEST_CASE("fp32 gradients of bf16 parameters keep their precision, in the program's buffers or in tutti's") {
+  const std::string method = GENERATE("bsp", "auto", "local:replica=site");
+  const bool has_own_buffer = GENERATE(false, true);
+  CAPTURE(method, has_own_buffer);
+  const auto means = on_hosts("a1 a2 b1 b2", [&](Communicator& world) {
+    std::vector<bfloat16> w(1000);
+    Values own(has_own_buffer ? w.size() : 0);
+    Synchronizer sync(world, {{.name = "w", .values = w, .gradient = own}}, {.method = method});
+    if (method == "auto") {
+      State start = sync.save().common();
+      start.set("method/plan", std::string("bsp"));
+      sync.restore(start);
+    }
+    float mean = 0;
+    while (sync.begin(1)) {
+      const std::span<float> gradient = has_own_buffer ? std::span(own) : sync.gradient(0);
+      std::ranges::fill(gradient, world.rank() % 2 == 0 ? 1 + 0x1p-10F : -1);
+      sync.reduce();
+      mean = gradient[7];
+    }
+    sync.finish();
+    return mean;
+  });
+  CHECK(means == Values(4, 0x1p-11F));
 }
 
 TEST_CASE("a node that diverges is dropped as a whole, although it has most of the ranks") {

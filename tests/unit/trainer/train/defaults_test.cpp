@@ -92,16 +92,17 @@ TEST_CASE("learning rate and momentum depend on model, codec, batch and data, un
 
 TEST_CASE("a loss that is no better than guessing is reported with a better learning rate") {
   const data::Dataset set = samples_of_norm(15);
-  CHECK(baseline_loss(set, false) == Approx(std::log(4)));
-  CHECK(baseline_loss(set, true) == Approx(0.375));
+  CHECK(baseline_of(set, false).loss == Approx(std::log(4)));
+  CHECK(baseline_of(set, true).loss == Approx(0.375));
+  CHECK(baseline_of(set, false).error == Approx(0.75));
   const data::Dataset line{.features = 1, .x = {0, 0, 0, 0}, .targets = {1, 3, 1, 3}};
-  CHECK(baseline_loss(line, true) == Approx(0.5));
+  CHECK(baseline_of(line, true).loss == Approx(0.5));
 
   TrainOptions options;
   const data::Split split{.train = set};
   const auto said = [&](float rate, double loss, std::size_t step) {
     options.lr = rate;
-    return advice(options, split, loss, step);
+    return advice(options, split, baseline_of(split.train, options.loss == "squared"), loss, step);
   };
   CHECK(said(0.2F, 1.0, 500).empty());
   CHECK(said(0.2F, 5.0, 20).empty());
@@ -119,7 +120,8 @@ TEST_CASE("whoever follows the advice about the learning rate is not sent back")
       options.lr = start;
       std::vector<std::string> tried;
       while (true) {
-        const std::string text = advice(options, split, 2, 500);
+        const std::string text =
+            advice(options, split, baseline_of(split.train, options.loss == "squared"), 2, 500);
         INFO(optimizer << " " << start << ": " << text);
         REQUIRE(std::ranges::find(tried, text) == tried.end());
         tried.push_back(text);
@@ -135,7 +137,7 @@ TEST_CASE("whoever follows the advice about the learning rate is not sent back")
   options.loss = "squared";
   options.standardize = false;
   CHECK_THAT(
-      advice(options, split, 2e10, 500),
+      advice(options, split, baseline_of(split.train, options.loss == "squared"), 2e10, 500),
       ContainsSubstring("its RMSE is 2e+05, and that of guessing the mean 1e+05; try --standardize on"));
 }
 

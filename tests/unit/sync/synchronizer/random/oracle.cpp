@@ -196,7 +196,7 @@ class LocalSgd {
   }
 
   /// Returns how far the outer optimizer moves a weight of the global model.
-  double outer_step(double mean, Velocity& state) const {
+  double outer_step(double weight, double mean, Velocity& state) const {
     double& velocity = state.value;
     if (trial_.outer == Trial::Outer::none) return mean;
     if (trial_.outer == Trial::Outer::nesterov) {
@@ -204,27 +204,31 @@ class LocalSgd {
       return 0.7 * (0.3 * velocity + mean);
     }
     const double n = std::max(1.0, effective_replicas_);
-    const double h = static_cast<double>(trial_.period) / static_cast<double>(trial_.period + 32);
-    const double ramp = std::min(1.0, static_cast<double>(started_at_) / 500);
-    const double kept = 1 - h / std::sqrt(n);
-    const double added = h * (1 - 1 / n) * ramp;
-    const double exact = kept * velocity + added * mean;
+    const double h = static_cast<double>(trial_.period) / static_cast<double>(trial_.period + 16);
+    const double added = h * (1 - 1 / n) * std::min(1.0, static_cast<double>(started_at_) / 100);
+    const double spent = h / std::sqrt(n);
+    const double bound = 1.5 * std::sqrt(n) * (1 - 1 / n);
+    const double size = std::abs(weight + mean);
+    const double extra =
+        std::clamp(velocity, std::clamp(bound * mean, -size, 0.0), std::clamp(bound * mean, 0.0, size));
+    const double limit = std::abs(velocity) + added * size / 8;
+    const double exact = velocity + std::clamp(added * mean, -limit, limit) - spent * extra;
     constexpr double error_of_mean = 2e-6;
-    const double error = kept * state.error + added * (error_of_mean + state.error_of_weight);
+    const double error = state.error + (added + spent * bound) * (error_of_mean + state.error_of_weight);
     const auto rounded = [](double value) {
       return static_cast<double>(simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(value))));
     };
     velocity = rounded(exact);
+    state.error_of_weight += state.error;
     state.error = std::max(rounded(exact + error) - velocity, velocity - rounded(exact - error));
-    state.error_of_weight += error;
-    return mean + exact;
+    return mean + extra;
   }
 
   void merge(Replica& replica) const {
     if (replica.sent.empty()) return;
     for (std::size_t i = 0; i < trained_weights; ++i) {
       if (!is_in_flight(i)) continue;
-      const double move = outer_step(mean_[i], replica.velocity[i]);
+      const double move = outer_step(replica.global_model[i], mean_[i], replica.velocity[i]);
       replica.global_model[i] += move;
       replica.weights[i] += move - replica.sent[i];
     }
@@ -259,6 +263,14 @@ double distance_of(const Trial& trial, const Vector& model) {
     length += Trial::target(i) * Trial::target(i);
   }
   return along / length / path_until(trial, trial.steps);
+}
+
+/// Returns the distance of the same run without an outer optimizer.
+double plain_distance(Trial trial, const History& history) {
+  trial.outer = Trial::Outer::none;
+  LocalSgd reference(trial, replay_bsp(trial, history));
+  for (const auto& [number, generation] : history) reference.replay(generation);
+  return distance_of(trial, reference.finish(history.rbegin()->second));
 }
 
 /// Returns how much of the distance a run may lose with the residuals of its codec, in the cases in which
@@ -385,8 +397,13 @@ void check_against_replay(const Trial& trial, const Vector& model, const History
                 "the replay has lost {} steps of fragments; expected at most {} of each",
                 reference.lost_steps, lost_steps);
   check_progress(trial, model, reference.lost_steps == 0 && !has_uneven_steps && !runs_out, history);
+  // The automatic momentum waits while a codec sends nothing of a weight, and the replay has no codec.
+  const bool may_lack_gain =
+      trial.outer == Trial::Outer::automatic && trial.codec.find("density=") != std::string::npos;
+  const double gain =
+      may_lack_gain ? std::max(0.0, distance_of(trial, expected) - plain_distance(trial, history)) : 0;
   if (trial.task == Trial::Task::constant)
-    base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected)),
+    base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected), gain),
                   "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",
                   distance_of(trial, model), distance_of(trial, expected));
   for (std::size_t i = 0; i < trained_weights && trial.codec.empty(); ++i)
