@@ -8,6 +8,7 @@
 
 #include <csignal>
 #include <fstream>
+#include <string_view>
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <type_traits>
 #include <variant>
@@ -41,6 +42,12 @@ c10::intrusive_ptr<Backend> create(const c10::intrusive_ptr<c10d::Store>& store,
                                                      .waits_for_reconfigure = waits_for_reconfigure});
 }
 
+/// Returns a hash of a tensor's bytes, which may differ between builds.
+std::size_t hash_of(const at::Tensor& values) {
+  TORCH_CHECK_VALUE(values.is_cpu() && values.is_contiguous(), "expected a contiguous tensor on the CPU");
+  return std::hash<std::string_view>()({static_cast<const char*>(values.const_data_ptr()), values.nbytes()});
+}
+
 /// `ranks` is a Backend, a ModelSynchronizer or an ElasticRun.
 template <class Ranks>
 c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
@@ -53,7 +60,7 @@ c10::intrusive_ptr<ModelSynchronizer> create_synchronizer(
     std::function<std::vector<double>(std::vector<double>)> max_over_shards,
     std::optional<bool> lists_optimizer_state) {
   const pybind11::gil_scoped_release unlocked;
-  // Any program may have a GradScaler. But an elastic run averages in optimizer.step(), after its check.
+  // Any program may have a GradScaler. But an elastic run exchanges the unscaled gradients.
   constexpr bool accepts_overflow = !std::is_same_v<Ranks, std::shared_ptr<ElasticRun>>;
   tutti::SyncOptions options{.method = method,
                              .steps = steps,
@@ -272,6 +279,7 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("is_bulk_synchronous", &tutti::SyncTraits::is_bulk_synchronous)
       .def_readonly("averages_parameters", &tutti::SyncTraits::averages_parameters)
       .def_readonly("has_outer_momentum", &tutti::SyncTraits::has_outer_momentum)
+      .def_readonly("amplifies_jumps", &tutti::SyncTraits::amplifies_jumps)
       .def_readonly("has_phases", &tutti::SyncTraits::has_phases)
       .def_readonly("is_lockstep", &tutti::SyncTraits::is_lockstep)
       .def_readonly("skips_steps", &tutti::SyncTraits::skips_steps)
@@ -294,12 +302,14 @@ void define_synchronizer(pybind11::module& module) {
       .def_readonly("plan", &tutti::SyncStatistics::plan);
   const auto describe = [](const std::string& name, std::size_t count, std::size_t rows,
                            Synchronizer::Role role, bool compress, std::size_t fragment,
-                           std::optional<at::ScalarType> dtype, std::optional<at::Tensor> values) {
+                           std::optional<at::ScalarType> dtype, std::optional<at::Tensor> values,
+                           bool has_bf16_gradient) {
     using tutti::DType;
     const DType type = dtype == at::kBFloat16 ? DType::bf16 : dtype == at::kHalf ? DType::f16 : DType::f32;
     return ModelSynchronizer::Tensor{
         {.name = name,
          .values = dtype ? Synchronizer::Values(nullptr, 0, type) : Synchronizer::Values(),
+         .gradient = {nullptr, 0, has_bf16_gradient ? DType::bf16 : DType::f32},
          .count = count,
          .rows = rows,
          .role = role,
@@ -309,7 +319,7 @@ void define_synchronizer(pybind11::module& module) {
   };
   pybind11::class_<ModelSynchronizer::Tensor>(module, "Tensor")
       .def(pybind11::init(describe), arg("name"), arg("count"), arg("rows"), arg("role"), arg("compress"),
-           arg("fragment"), arg("dtype"), arg("values"));
+           arg("fragment"), arg("dtype"), arg("values"), arg("has_bf16_gradient"));
   pybind11::class_<tutti::State>(module, "State").def(pybind11::init(&tutti::pytorch::to_state));
   pybind11::class_<tutti::ContinuedSetting>(module, "ContinuedSetting")
       .def_readonly("setting", &tutti::ContinuedSetting::setting)
@@ -340,7 +350,7 @@ void define_synchronizer(pybind11::module& module) {
   synchronizer.def("next", forward<std::uint64_t>(&Synchronizer::next), Unlocked())
       .def("next_without_data", forward<std::uint64_t>(&Synchronizer::next_without_data), Unlocked())
       .def("average_in_replica", forward(&Synchronizer::average_in_replica), Unlocked())
-      .def("enable_pace", forward(&Synchronizer::enable_pace))
+      .def("is_late", forward([](Synchronizer& self) { return self.is_late(); }))
       .def("use_averaged_model", forward(&Synchronizer::use_averaged_model), Unlocked())
       .def("use_own_model", forward(&Synchronizer::use_own_model), Unlocked())
       .def("finish", &ModelSynchronizer::finish, Unlocked())
@@ -394,6 +404,7 @@ PYBIND11_MODULE(engine, module) {
   define_job(module);
   define_membership(module);
   define_synchronizer(module);
+  module.def("hash_of", hash_of, Unlocked());
   module.def("accept_sigterm_only_from_parent", accept_sigterm_only_from_parent);
   module.def("watch_interrupts", &tutti::pytorch::watch_interrupts);
   module.def("drain_groups", &tutti::pytorch::drain_groups, Unlocked());

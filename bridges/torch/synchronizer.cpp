@@ -199,8 +199,7 @@ void ModelSynchronizer::write_gradients(const std::vector<std::size_t>& tensors,
         gradient_like(synchronizer, tensors[i], *gradients[i]).copy_(*gradients[i]);
       else
         view_of(synchronizer.gradient(tensors[i])).zero_();
-      // After ready(), a member could not withdraw its gradient, as it must to save its state after Ctrl-C.
-      if (!elastic_) synchronizer.ready(tensors[i]);
+      synchronizer.ready(tensors[i]);
     }
   });
 }

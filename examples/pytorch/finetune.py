@@ -9,6 +9,7 @@ store, which is a shared directory or an etcd address:
 
     python examples/pytorch/finetune.py book.txt --store etcd://HOST:2379/run1 --hosts 3
 
+With etcd, nodes that do not share a home directory need a copy of the first node's ~/.config/tutti/secret.
 Each node needs the text file, and the packages tutti_torch, transformers and accelerate. --model takes a name
 or a directory, and the result is written to --output. To resume an interrupted run, repeat the command.
 """
@@ -26,7 +27,10 @@ parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.R
 parser.add_argument("text", help="a text file in UTF-8")
 parser.add_argument("--model", default="distilbert/distilgpt2")
 parser.add_argument(
-    "--method", default="local:period=16:fragments=4:delay=4", help="see docs/reference/methods.md"
+    "--method",
+    # scale-rate=on raises Adam's learning rate in a short run, which suits a cautious learning rate.
+    default="local:period=16:fragments=4:delay=4:scale-rate=on",
+    help="see docs/reference/methods.md",
 )
 parser.add_argument("--codec", default="int4")
 parser.add_argument("--steps", type=int, default=64)

@@ -26,7 +26,8 @@ def leave_after_notice(has_too_few):
 model = torch.nn.Linear(16, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 members = tutti_torch.Membership(store, expected_ranks=2, on_wait=leave_after_notice)
-with tutti_torch.synchronize(model, optimizer, "auto", across=members, steps=steps) as sync:
+# pace=on suits workers with similar data. Without it, a slow worker takes every step.
+with tutti_torch.synchronize(model, optimizer, "auto:pace=on", across=members, steps=steps) as sync:
     parts = [model, optimizer, sync]
     if os.path.exists(checkpoint):  # needed only if no worker is left
         for part, state in zip(parts, torch.load(checkpoint)):

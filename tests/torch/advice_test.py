@@ -109,14 +109,14 @@ def test_synchronize_warns_once_and_only_about_momentum_on_compressed_parameters
     run_ranks(2, body)
 
 
-def test_local_sgd_warns_only_about_a_codec_with_a_momentum_of_its_own():
+def test_local_sgd_keeps_the_momentum_of_the_optimizer_with_every_codec():
     def body(_):
         for codec in [*CODECS, "dgc:density=0.1", "topk:density=0.1"]:
             model = create()
             optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
             with momentum_warnings() as found:
                 synchronize(model, optimizer, "local", codec).finish()
-            assert len(found) == codec.startswith("dgc"), codec
+            assert not found, codec
 
     run_ranks(2, body)
 

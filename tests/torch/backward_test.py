@@ -10,14 +10,14 @@ import time
 import pytest
 import torch
 from checks_test import no_warning
-from ranks import join, run_ranks, set_timeout, wait_until
+from ranks import PROCESSES, join, run_ranks, set_timeout, wait_until
 from replicas_test import join_in_pairs
 from synchronize_test import WRAPPERS, adam, create, loss_of, require_equal_replicas, train, values
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from tutti_torch import synchronize
+from tutti_torch import Membership, synchronize
 
 ON_HOSTS = {"TUTTI_EMULATE_LINK": "100gbit"}  # makes each rank a host
 
@@ -89,6 +89,22 @@ def test_bf16_gradients_cross_nodes_as_bf16():
         expected = trained(lambda module: DistributedDataParallel(module, process_group=gloo), False)
         for wrap in WRAPPERS:
             assert torch.equal(trained(wrap, True), expected)
+
+    run_ranks(2, body, ON_HOSTS)
+
+
+@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
+def test_fp32_gradients_of_bf16_weights_cross_nodes_as_fp32():
+    def body(rank):
+        model = nn.Linear(1000, 1, bias=False).bfloat16()
+        model.weight.grad_dtype = torch.float32
+        with synchronize(model, optimizer := sgd(model)):
+            for own in ([1 + 2**-10, -1], [1 + 2**-10, None]):
+                if own[rank] is not None:
+                    model.weight.grad = torch.full((1, 1000), float(own[rank]))
+                optimizer.step()
+                assert torch.equal(model.weight.grad, torch.full((1, 1000), (own[0] + (own[1] or 0)) / 2))
+                optimizer.zero_grad()
 
     run_ranks(2, body, ON_HOSTS)
 
@@ -192,17 +208,27 @@ def test_a_backward_pass_of_one_rank_needs_no_sync_or_evaluation_mode():
     run_ranks(2, body)
 
 
-def test_a_step_without_a_backward_pass_on_one_rank_gets_a_warning():
-    def body(rank):
+@pytest.mark.parametrize("has_idle_rank", [False, True])
+def test_a_step_without_a_backward_pass_equals_a_gradient_of_zeros(has_idle_rank):
+    def run(rank, change, create_optimizer, runs_backward):
         model = create()
-        with synchronize(model, optimizer := sgd(model)):
-            train(model, optimizer, range(2))
-            optimizer.zero_grad()
-            with pytest.warns(UserWarning, match="without a backward pass") if rank else no_warning():
-                optimizer.step() if rank else train(model, optimizer, [2])
-            require_equal_replicas(model)
+        with no_warning(), synchronize(model, optimizer := create_optimizer(model)) as sync:
+            for step in sync.batches(range(5 if has_idle_rank and rank == 2 else 12)):
+                optimizer.zero_grad()
+                has_loss = rank != {1: 0, 4: 1, 10: 0}.get(step)
+                if has_loss or runs_backward:
+                    (loss_of(model, step) * has_loss).backward()
+                    change(model.parameters(), 0.01)
+                optimizer.step()
+        require_equal_replicas(model)
+        return values(model)
 
-    run_ranks(2, body)
+    def body(rank):
+        changes = nn.utils.clip_grad_norm_, nn.utils.clip_grad_value_, lambda *_: None
+        for case in itertools.product(changes, (sgd, lambda model: adam(model)[0])):
+            assert torch.equal(run(rank, *case, runs_backward=False), run(rank, *case, runs_backward=True))
+
+    run_ranks(3, body)
 
 
 def test_a_backward_pass_that_fails():
@@ -300,34 +326,37 @@ def test_the_timeout_of_a_deadlock_names_its_causes(waits_in_exchange):
     assert any("Call optimizer.step() on all ranks or on none" in each for each in run_ranks(2, body))
 
 
-def test_auto_skips_no_step_until_the_program_loops_over_batches(tmp_path):
+@pytest.mark.parametrize("is_elastic", [False, True])
+def test_auto_waits_for_a_slow_rank_and_says_once_what_a_pace_would_save(tmp_path, is_elastic):
     def join_with_log(folder, rank, size):
         os.dup2(os.open(tmp_path / f"log{rank}", os.O_WRONLY | os.O_CREAT), 2)
-        join(folder, rank, size)
+        if not is_elastic:
+            join(folder, rank, size)
+
+    last_turn = PROCESSES.RawValue("q", 2**62)
 
     def reports():
-        return (tmp_path / "log0").read_text().count("rank 1 is a straggler")
+        return sum(log.read_text().count("auto:pace=on would let it skip") for log in tmp_path.glob("log?"))
 
     def body(rank):
-        model = create()
-        optimizer, _ = adam(model)
-        with synchronize(model, optimizer, "auto") as sync:
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        across = Membership(tmp_path / "store", expected_ranks=2) if is_elastic else None
+        with synchronize(model, optimizer, "auto", across=across) as sync:
             # Rank 1 becomes slower and slower, until that shows however busy the machine is.
-            turn = 0
-            is_reported = torch.zeros(1)
-            while not is_reported:
+            turn = taken = 0
+            while turn < last_turn.value:
                 turn += 1
-                for step in range(16):
-                    time.sleep(0.02 * turn * rank)
-                    train(model, optimizer, [step])
-                distributed.broadcast(is_reported.fill_(reports()), 0)
-                assert sync.step == 16 * turn and not sync.steps_differ and "pace" not in sync.plan
-            while "pace=auto" not in sync.plan:
-                turn += 1
-                for batch in sync.batches(itertools.count(), until=sync.step + 16):
-                    time.sleep(0.02 * turn * rank)
-                    train(model, optimizer, [batch])
-                assert sync.steps_differ
+                for sample in sync.batches([float(rank)] * 16):
+                    time.sleep(0.01 * turn * rank)
+                    optimizer.zero_grad()
+                    (model(torch.ones(1)) - sample).square().sum().backward()
+                    optimizer.step()
+                    taken += 1
+                if rank == 0 and reports():
+                    last_turn.value = min(last_turn.value, turn + 1)
+                assert sync.step == taken == 16 * turn and not sync.steps_differ
+        assert model.weight.item() == pytest.approx(0.5, abs=0.1)  # the mean of the samples of both ranks
 
     run_ranks(2, body, join=join_with_log)
     assert reports() == 1

@@ -597,7 +597,7 @@ def test_every_kind_of_load_in_the_middle_of_a_run(tmp_path):
                 optimizer.param_groups[0]["lr"] /= 10
                 train(model, optimizer, [9])
             torch._foreach_mul_([each.data for each in model.parameters()], -1)
-            with pytest.raises(RuntimeError, match="would repeat that jump.*restart"):
+            with pytest.raises(RuntimeError, match="could amplify that jump.*restart"):
                 train(model, optimizer, [9])
 
     run_ranks(2, body)

@@ -424,15 +424,13 @@ def test_options_that_cannot_act_and_settings_that_tutti_overrides():
         with pytest.raises(ValueError, match="OtherKeys has no momentum"):
             train(model, optimizer, [0])
 
-        synchronize(
-            model := create(),
-            optimizer := adam(model),
-            scheduler=(scheduler := schedulers.StepLR(optimizer, 1)),
-        )
-        with pytest.raises(RuntimeError, match="twice as fast"):
-            for step in range(3):
-                train(model, optimizer, [step])
-                scheduler.step()
+        for epoch_length in (1, 20):
+            optimizer = adam(model := create())
+            synchronize(model, optimizer, scheduler=(scheduler := schedulers.StepLR(optimizer, 1)))
+            with pytest.raises(RuntimeError, match="steps scheduler= too"):
+                for _ in range(3):
+                    train(model, optimizer, range(epoch_length))
+                    scheduler.step()
 
         (model := DistributedDataParallel(create())).register_comm_hook(None, fp16_compress_hook)
         with pytest.warns(UserWarning, match="communication hook is not called"):

@@ -594,14 +594,14 @@ def check_frozen_parameters():
 
 
 def check_gradient_before_the_step():
-    """Clipping sees the mean of the site, and the step uses that of all ranks."""
+    """Clipping sees the mean of all ranks, not only that of the site."""
     site, rail = on_gpu.site_and_rail("gloo")
     model = DistributedDataParallel(nn.Linear(1, 2, bias=False), process_group=site)
     weight = nn.init.zeros_(model.module.weight)
     optimizer = torch.optim.SGD([weight], lr=1)
     _sync = tutti_torch.synchronize(model, optimizer, "bsp", across=rail)
     model(torch.tensor([float(distributed.get_rank())])).sum().backward()
-    require_all(weight.grad, [0.5, 2.5][rail.rank()])
+    require_all(weight.grad, 1.5)
     optimizer.step()
     require_all(weight.detach(), -1.5)
 

@@ -231,7 +231,7 @@ def test_weights_that_are_overwritten_after_the_last_epoch_are_the_result():
 
 def test_a_pace_that_auto_has_measured():
     def body(rank):
-        program = Program("auto:back-to-bsp=off")
+        program = Program("auto:back-to-bsp=off:pace=on")
         state = program.sync.state_dict()  # begin with local steps, whatever the link
         state["run"] = json.dumps(json.loads(state["run"]) | {"plan": "local:period=4:pace=auto"})
         program.sync.load_state_dict(state)
@@ -247,9 +247,10 @@ def test_a_pace_that_auto_has_measured():
     run_ranks(2, body)
 
 
-def test_a_method_that_does_not_wait_continues_after_until():
+@pytest.mark.parametrize("method", ["async:quorum=2", "auto"])
+def test_a_method_that_depends_on_time_continues_after_until(method):
     def body(_):
-        program = Program("async:quorum=2")
+        program = Program(method)
         for until in (4, 8, 12):
             program.epoch(range(10), until)
         program.finish_in_order(10)

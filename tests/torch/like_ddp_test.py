@@ -11,6 +11,7 @@ from sites_test import start_site
 from torch import distributed, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
 from torch.distributed.optim import _apply_optimizer_in_backward
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parallel.distributed import _MixedPrecision
@@ -44,7 +45,7 @@ class Remembering(nn.Module):
         if self.steps == 4:
             self.unversioned.data.copy_(x[1])
         if self.steps == 6:
-            self.large[-4:] = x[2]
+            self.large.data[-4:] = x[2]
         self.steps += 1
         self.rebound = self.rebound.lerp(x[3], 0.3)
         self.unsaved += x[4] / 4
@@ -164,6 +165,40 @@ def test_a_buffer_from_the_first_batch_is_equal_from_the_second_step_on(environm
     run_ranks(2, body, environment)
 
 
+@pytest.mark.parametrize("environment", [{}, ON_FAKE_DEVICE], ids=["cpu", "device"])
+@pytest.mark.filterwarnings("ignore:tutti. each exchange copies")
+def test_a_late_write_that_pytorch_does_not_see_is_copied_in_the_next_exchange(environment):
+    def body(rank):
+        for method, dtype in (("bsp", torch.float32), ("local:period=2", torch.uint8)):
+            model = nn.Linear(4, 1)
+            for name in ("first", "last"):
+                model.register_buffer(name, torch.zeros(2**17 + 3, dtype=dtype))
+            model.to(tensor_device())
+            with synchronize(model, optimizer := sgd(model), method):
+                for buffer, place in ((model.first, 0), (model.last, -1)):
+                    train(model, optimizer, rank, range(10))
+                    buffer.data[place] = 1 + rank
+                    train(model, optimizer, rank, range(2))
+                    assert buffer[place].item() == 1, method
+
+    run_ranks(2, body, environment)
+
+
+@pytest.mark.parametrize("resized", [(0,), (1,), (0, 1)], ids=str)
+def test_a_resized_buffer_that_differs_between_ranks_is_refused(resized):
+    def body(rank):
+        model = nn.Linear(4, 1)
+        model.register_buffer("queue", torch.empty(0))
+        text = "queue differs between the ranks" if rank else "has ended with an exception"
+        with pytest.raises(RuntimeError, match=text), synchronize(model, optimizer := sgd(model)):
+            train(model, optimizer, rank, range(3))
+            if rank in resized:
+                model.queue = torch.full([3], float(rank))
+            train(model, optimizer, rank, range(3))
+
+    run_ranks(2, body)
+
+
 class Autoencoder(nn.Module):
     """Its codebook follows moving averages, and replaces unused codes by samples."""
 
@@ -222,16 +257,15 @@ def test_ranks_keep_the_buffers_that_ddp_would_leave_alone():
     run_ranks(2, body)
 
 
-def test_constant_buffers_and_statistics_are_neither_read_nor_sent():
+def test_constant_buffers_and_statistics_are_not_sent():
     def bytes_of_eight_steps(method, has_statistics=False, has_mask=False):
         norm = nn.BatchNorm1d(4, track_running_stats=has_statistics)
         model = nn.Sequential(nn.Linear(4, 4), norm)
         model.register_buffer("mask", torch.ones(2**15) if has_mask else None)
         with synchronize(model, optimizer := sgd(model), method) as sync:
-            train(model, optimizer, sync.replica, range(36))  # reads are now over 8 steps apart
+            train(model, optimizer, sync.replica, range(4))
             before = sync.statistics()["sent_bytes"]
             with pytest.MonkeyPatch.context() as patch:
-                patch.delattr(tutti_torch._model.buffers, "checksum_of")
                 patch.delattr(tutti_torch._model.buffers.Buffer, "read")
                 train(model, optimizer, sync.replica, range(8))
             return sync.statistics()["sent_bytes"] - before
@@ -255,8 +289,8 @@ def test_buffers_that_grow_drift_or_outweigh_the_model(capfd):
         return model.queue
 
     def body(rank):
-        with pytest.warns(UserWarning, match="queue is new, or has a new size"):
-            run("bsp", lambda queue: queue[1:])
+        with no_warning():
+            assert len(run("bsp", lambda queue: queue[1:])) == 2**18 + 2
         for resized in (0, 1):
             with no_warning():
                 cache = run("bsp", lambda queue, cut=rank == resized: queue[cut:], persistent=False)
@@ -275,6 +309,9 @@ def test_other_features_of_ddp_are_kept_or_reported():
     class Doubling(DistributedDataParallel):
         def forward(self, x):
             return 2 * super().forward(x)
+
+    def add_up(_, bucket):
+        return distributed.all_reduce(bucket.buffer(), async_op=True).get_future()
 
     def ddp(**options):
         return DistributedDataParallel(nn.Linear(4, 1), **options)
@@ -314,17 +351,19 @@ def test_other_features_of_ddp_are_kept_or_reported():
         if hasattr(DistributedDataParallel, "finalize_backward"):
             refused["manual finalization"] = ddp()
             refused["manual finalization"].require_manual_backward_finalization = True
+        refused["hook for buffers"] = ddp()
+        refused["hook for buffers"]._register_buffer_comm_hook(None, print)
+        refused["hook add_up would not be called"] = ddp()
+        refused["hook add_up would not be called"].register_comm_hook(None, add_up)
+        refused["hook fp16_compress_wrapper_hook would not be called"] = wrapping = ddp()
+        wrapping.register_comm_hook(None, fp16_compress_wrapper(add_up))
         for text, model in refused.items():
             with pytest.raises(ValueError, match=text):
                 synchronize(model, sgd(model))
 
-        hooked = {"communication hook": ddp(), "hook for buffers": ddp()}
-        built_in = distributed.BuiltinCommHookType.FP16_COMPRESS
-        hooked["communication hook"]._register_builtin_comm_hook(built_in)
-        hooked["hook for buffers"]._register_buffer_comm_hook(None, print)
-        for text, model in hooked.items():
-            with pytest.warns(UserWarning, match=text):
-                synchronize(model, sgd(model)).finish()
+        (model := ddp())._register_builtin_comm_hook(distributed.BuiltinCommHookType.FP16_COMPRESS)
+        with pytest.warns(UserWarning, match="communication hook"):
+            synchronize(model, sgd(model)).finish()
 
         model = nn.Linear(4, 1)
         model.table = nn.Parameter(torch.tensor([rank + 5]), requires_grad=False)

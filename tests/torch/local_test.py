@@ -83,7 +83,7 @@ def test_all_shards_of_a_slow_replica_skip_the_same_steps():
     run_ranks(4, body)
 
 
-@pytest.mark.parametrize("method", ["local:period=8:delay=2:pace=auto+int4", "auto"])
+@pytest.mark.parametrize("method", ["local:period=8:delay=2:pace=auto+int4", "auto:pace=on"])
 def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
     def trained(is_slow, **files):
         model = create()
@@ -106,7 +106,7 @@ def test_measured_decisions_are_journaled_and_replayed(method, tmp_path):
         return recorded
 
     (_, _, plan), (_, pace, _) = run_ranks(2, body)
-    assert pace <= 0.5 and ("pace=auto" in plan) == (method == "auto")
+    assert pace <= 0.5 and ("pace=auto" in plan) == method.startswith("auto")
     assert "pace" in {json.loads(line)["event"] for line in (tmp_path / "journal").read_text().splitlines()}
 
 

@@ -670,8 +670,8 @@ def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
             die()
         # On a busy machine, the step itself may take longer than the timer.
         steps = program.sync._steps
-        submit = steps._submit_gradient
-        steps._submit_gradient = lambda: (interrupt_soon(), submit())[1]
+        complete = steps._complete_pass
+        steps._complete_pass = lambda: (interrupt_soon(), complete())[1]
 
     def body():
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -688,14 +688,15 @@ def test_ctrl_c_ends_a_wait(processes, tmp_path, waits_for):
     assert processes.results() == [0]
 
 
-def test_a_member_can_save_after_ctrl_c_just_before_an_exchange(processes, tmp_path):
+@pytest.mark.parametrize("call", ["_complete_pass", "_submit_gradient"])
+def test_a_member_can_save_after_ctrl_c_just_before_an_exchange(processes, tmp_path, call):
     def interrupt():
         raise KeyboardInterrupt
 
     def body():
         program = Program().join(tmp_path)
         with pytest.raises(KeyboardInterrupt):
-            program.train(lambda _: setattr(program.sync._steps, "_submit_gradient", interrupt))
+            program.train(lambda _: setattr(program.sync._steps, call, interrupt))
         return program.sync.state_dict()["step"]
 
     processes.start(body)

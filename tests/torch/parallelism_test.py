@@ -5,6 +5,7 @@ The controls are plain PyTorch, or a layout that other tests compare with it.
 
 import collections
 import contextlib
+import functools
 import itertools
 from unittest import mock
 
@@ -17,6 +18,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 from tutti_torch import compress, synchronize
 
@@ -238,6 +240,112 @@ def test_bsp_and_compress_have_the_result_of_pytorch_also_with_clipping():
                 results.append(whole(model))
             for result in results[1:]:
                 torch.testing.assert_close(result, results[0], rtol=0, atol=1e-6)
+
+    run_ranks(4, body)
+
+
+def whole_gradient(model):
+    return torch.cat(
+        [getattr(each.grad, "full_tensor", each.grad.detach)().flatten() for each in model.parameters()]
+    )
+
+
+def loss_of(output, x):
+    return (output[:, 0] - x[:, 0]).square().mean()
+
+
+def step_of_one_process(model, step):
+    """Returns the batches of four ranks, after a step with all of them."""
+    x = torch.randn(16, 8, generator=torch.Generator().manual_seed(step))
+    model.zero_grad()
+    loss_of(model(x), x).backward()
+    torch.optim.SGD(model.parameters(), 0.1).step()
+    return x
+
+
+def test_the_gradient_of_a_replica_of_several_ranks_is_the_average_when_backward_returns():
+    @contextlib.contextmanager
+    def without_reduction(model):
+        model.set_requires_gradient_sync(False)
+        yield
+        model.set_requires_gradient_sync(True)
+
+    def reentrant():
+        model = create()
+        model[4].forward = functools.partial(checkpoint, model[4].forward, use_reentrant=True)
+        return model
+
+    def body(rank):
+        mesh = mesh_of(2, 2)
+        inner = mesh["shard"]
+        for wrap, accumulating, part, parts in (
+            (lambda model: sharded(model, inner), without_reduction, rank, 4),
+            (lambda model: DistributedDataParallel(model, process_group=inner.get_group()), None, rank, 4),
+            (DistributedDataParallel, None, rank, 4),
+            (lambda model: tensor_parallel(model, inner), None, rank // 2, 2),
+        ):
+            for make, waits_for_last in itertools.product((create, reentrant), (False, True)):
+                expected, model = create(), wrap(make())
+                optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=False)
+                no_sync = accumulating or (lambda model: model.no_sync())
+                with synchronize(model, optimizer, across=mesh["site"]) as sync:
+                    for step in range(2):
+                        first, last = step_of_one_process(expected, step).chunk(parts)[part].chunk(2)
+                        optimizer.zero_grad()
+                        with no_sync(model) if waits_for_last else contextlib.nullcontext():
+                            (loss_of(model(first), first) / 2).backward()
+                        (loss_of(model(last), last) / 2).backward()
+                        torch.testing.assert_close(whole_gradient(model), whole_gradient(expected))
+                        optimizer.step()
+                    assert sync.statistics()["exchanges"] == (2 if waits_for_last else 4)
+
+    run_ranks(4, body)
+
+
+def test_the_program_may_reduce_a_gradient_that_fsdp_ignores_after_backward():
+    def body(rank):
+        mesh = mesh_of(2, 2)
+        expected, model = create(), create()
+        ignored = list(model[0].parameters())
+        fully_shard(model, mesh=mesh["shard"], ignored_params=set(ignored))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=False)
+        with synchronize(model, optimizer, across=mesh["site"]):
+            for step in range(2):
+                x = step_of_one_process(expected, step).chunk(4)[rank]
+                optimizer.zero_grad()
+                loss_of(model(x), x).backward()
+                for each in ignored:
+                    distributed.all_reduce(each.grad, distributed.ReduceOp.AVG, mesh["shard"].get_group())
+                optimizer.step()
+        torch.testing.assert_close(whole(model), whole(expected))
+
+    run_ranks(4, body)
+
+
+def test_the_gradient_of_a_stage_is_the_average_when_its_schedule_returns():
+    from torch.distributed import pipelining
+
+    def body(_):
+        mesh = mesh_of(2, 2, names=("site", "stage"))
+        site, number = mesh.get_coordinate()
+        layers = [slice(0, 3), slice(3, 6)][number]
+        for create_schedule in (
+            pipelining.Schedule1F1B,
+            lambda stage, *others: pipelining.ScheduleInterleavedZeroBubble([stage], *others),
+        ):
+            expected, part = create(), create()[layers]
+            group = mesh["stage"].get_group()
+            stage = pipelining.PipelineStage(part, number, 2, torch.device("cpu"), group=group)
+            schedule = create_schedule(stage, 2, loss_of)
+            optimizer = torch.optim.SGD(part.parameters(), 0.1)
+            with synchronize(part, optimizer, across=mesh["site"]) as sync:
+                for step in range(3):
+                    x = step_of_one_process(expected, step).chunk(2)[site]
+                    optimizer.zero_grad()
+                    schedule.step(x) if number == 0 else schedule.step(target=x)
+                    torch.testing.assert_close(whole_gradient(part), whole_gradient(expected[layers]))
+                    optimizer.step()
+                assert sync.statistics()["exchanges"] == 3
 
     run_ranks(4, body)
 

@@ -2,7 +2,9 @@
 
 A fixed job must make the exchanges of reference.py, and end with its model. The reference knows
 no lossy codec, no change of members and no third method. Such runs have a constant gradient, and
-must move the model as far as the reference does. TUTTI_TEST_SEEDS=17 or 17-99 selects other seeds.
+must move the model as far as the reference does. Elastic runs of bsp that clip must end with the
+model of one process that has the samples of each step's workers.
+TUTTI_TEST_SEEDS=17 or 17-99 selects other seeds.
 """
 
 import contextlib
@@ -13,6 +15,7 @@ import itertools
 import math
 import os
 import random
+import warnings
 
 import pytest
 import torch
@@ -56,6 +59,10 @@ class Trial:
     end_of_data: float = math.inf  # the step at which replica 1 runs out, before any "resize"
     events: dict = dataclasses.field(default_factory=dict)  # by step
     later_replicas: int = 0  # after the event "resize"
+    max_norm: float | None = None
+    uses_no_sync: bool = True
+    has_scaler: bool = False
+    kills_in: str = "loop"  # or "backward", or "clipping"
 
     @property
     def rate(self):
@@ -115,6 +122,26 @@ def draw(seed):
     return trial
 
 
+def draw_with_clipping(seed):
+    pick = random.Random(-seed).choice
+    trial = dataclasses.replace(
+        draw(4 * seed),
+        method="bsp",
+        settings=Settings(),
+        codec=pick(LOSSLESS),
+        steps=24,
+        has_constant_gradient=False,
+        optimizer=pick(["sgd", "momentum", "adam"]),
+        max_norm=0.05,
+        uses_no_sync=pick([True, False]),
+        has_scaler=pick([False, False, True]),
+        kills_in=pick(["loop", "backward", "clipping"]),
+    )
+    if "kill" not in trial.events.values():
+        trial.events[pick(range(15, 18))] = "kill"
+    return trial
+
+
 class Model(nn.Sequential):
     """Returns the loss. The sizes are odd, so that shards differ."""
 
@@ -168,6 +195,8 @@ class Record:
     exchanges: int = 0
     evaluated: float = None  # the loss of the averaged model
     values: list = None
+    replicas: dict = dataclasses.field(default_factory=dict)  # their number, by step
+    norms: dict = dataclasses.field(default_factory=dict)  # by step, as clipping has seen them
 
 
 class Program:
@@ -178,6 +207,7 @@ class Program:
         self.membership = membership
         self.record = Record()
         self.mesh = None
+        self.dies_in = None
         if distributed.is_initialized():
             size = trial.ranks_per_replica
             self.mesh = init_device_mesh(
@@ -200,12 +230,18 @@ class Program:
             method = Local(**vars(trial.settings) | {"fragments": fragments})
         self.optimizer = optimizer_for(trial, self.model)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, DECAY)
+        # A worker that joins has another scale until it gets that of the run.
+        self.scaler = torch.amp.GradScaler(
+            "cpu", 2.0 ** (4 + seed), growth_interval=3, enabled=trial.has_scaler
+        )
         self.sync = synchronize(
             self.model,
             self.optimizer,
             method,
             trial.codec,
             scheduler=scheduler,
+            scaler=self.scaler if trial.has_scaler else None,
+            batch_size=8 if trial.max_norm else None,
             across=self.membership or self.mesh["across"],
         )
 
@@ -215,12 +251,28 @@ class Program:
             samples = samples.chunk(self.trial.ranks_per_replica)[self.mesh.get_local_rank(1)]
         *early, last = samples.to(tensor_device()).chunk(self.trial.accumulation)
         self.record.computed.add(self.sync.step)
+        self.record.replicas[self.sync.step] = self.sync.replicas
         self.optimizer.zero_grad()
         for part in early:
-            with self.accumulating():
-                (self.model(part) / self.trial.accumulation).backward()
-        (self.model(last) / self.trial.accumulation).backward()
-        self.optimizer.step()
+            with self.accumulating() if self.trial.uses_no_sync else contextlib.nullcontext():
+                self.backward(part)
+        if self.dies_in == "backward":
+            last.requires_grad_().register_hook(lambda _: die())
+        self.backward(last)
+        if self.trial.max_norm:
+            self.clip()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+    def backward(self, samples):
+        self.scaler.scale(self.model(samples) / self.trial.accumulation).backward()
+
+    def clip(self):
+        if self.dies_in == "clipping":
+            die()
+        self.scaler.unscale_(self.optimizer)
+        norm = nn.utils.clip_grad_norm_(self.model.parameters(), self.trial.max_norm)
+        self.record.norms[self.sync.step] = getattr(norm, "full_tensor", norm.detach)().item()
 
     @contextlib.contextmanager
     def accumulating(self):
@@ -332,6 +384,8 @@ def run_elastic(trial, folder, started):
 
     def member(number):
         is_newcomer = number == trial.replicas
+        if trial.max_norm:
+            warnings.filterwarnings("ignore", ".*(each backward pass exchanges|the optimizer has momentum)")
         membership = Membership(folder / "store", expected_ranks=trial.replicas)
         program = Program(trial, membership, seed=int(is_newcomer))
         events = dict(trial.events)
@@ -347,7 +401,9 @@ def run_elastic(trial, folder, started):
                 if event in NEUTRAL_EVENTS:
                     getattr(program, event)()
                 elif (event, number) == ("kill", 1):
-                    die()
+                    program.dies_in = trial.kills_in
+                    if trial.kills_in == "loop":
+                        die()
                 elif (event, number) == ("join", 0):
                     is_due.set()
         program.record.exchanges = program.sync.statistics()["exchanges"]
@@ -375,7 +431,7 @@ def replay(trial, jobs):
             reference.restart()
         elif trial.events.get(step) == "resize":
             records = jobs[1][:: trial.ranks_per_replica]
-            reference.resize(len(records))
+            reference.resize(len(records), from_mean=trial.codec is not None)
         computing = [replica for replica, each in enumerate(records) if step in each.computed]
         present = [replica for replica, each in enumerate(records) if step in each.present]
         reference.take_step(loss_of, trial.rate * DECAY**step, computing, present)
@@ -417,8 +473,37 @@ def test_random_run(seed, tmp_path, processes):  # noqa: F811
         # If a fast replica runs out of data, what its codec has not sent outweighs a period of a slow one.
         has_diluted_period = min(trial.settings.pace) < 1 and trial.end_of_data < trial.steps
         assert distance == pytest.approx(1, abs=0.1 if has_diluted_period else 0.05)
+    elif trial.settings.warmup and trial.codec == "topk:density=1":
+        assert error < 1 / 254  # the flushing steps of the warm-up round to int8
     else:
         assert error < 1e-4
     if trial.codec in LOSSY and not trial.is_elastic:  # the distance would hide a lost residual
         straight = dataclasses.replace(trial, events=dict.fromkeys(trial.events))
         assert run_fixed(straight, tmp_path)[0][0].values == result
+
+
+def replay_with_clipping(trial, replicas):
+    """Returns the last model, and the norm of each step's gradient."""
+    model = Model(trial)
+    optimizer = optimizer_for(trial, model)
+    norms = {}
+    for step in range(trial.steps):
+        optimizer.param_groups[0]["lr"] = trial.rate * DECAY**step
+        optimizer.zero_grad()
+        model(torch.cat([samples_of(replica, step) for replica in range(replicas[step])])).backward()
+        norms[step] = nn.utils.clip_grad_norm_(model.parameters(), trial.max_norm).item()
+        optimizer.step()
+    return values_of(model).tolist(), norms
+
+
+@pytest.mark.scales("torch-random")
+@pytest.mark.parametrize("seed", seeds(quick=4)[:60])
+def test_random_elastic_run_with_clipping(seed, tmp_path, processes):  # noqa: F811
+    trial = draw_with_clipping(seed)
+    print(f"TUTTI_TEST_SEEDS={seed}: {trial}")
+    records = run_elastic(trial, tmp_path, processes)
+    [(values, norms)] = run_ranks(1, lambda _: replay_with_clipping(trial, records[0].replicas))
+    assert min(norms.values()) > trial.max_norm
+    assert all(record.values == records[0].values for record in records)
+    assert records[0].values == pytest.approx(values, abs=1e-5)
+    assert records[0].norms == pytest.approx(norms, rel=1e-4)

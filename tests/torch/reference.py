@@ -60,7 +60,11 @@ class Reference:
         self.momenta = [torch.zeros_like(center) for center in self.centers]
         self._forget_exchanges()
 
-    def resize(self, replicas):
+    def resize(self, replicas, from_mean):
+        if from_mean:
+            models = [model for model, _ in self.replicas]
+            mean = sum(parameters_to_vector(each.parameters()).detach() for each in models) / len(models)
+            vector_to_parameters(mean, models[0].parameters())
         self.replicas = [copy.deepcopy(self.replicas[0]) for _ in range(replicas)]
         self._forget_exchanges()
 

@@ -137,7 +137,7 @@ def test_auto_paces_a_sharded_replica_with_one_slow_rank_and_replays_that(tmp_pa
         model = model_on(mesh, "fsdp")
         optimizer = adam(model)
         batches, pace = itertools.count(), torch.ones(1)
-        with synchronize(model, optimizer, "auto", across=mesh["site"], **files) as sync:
+        with synchronize(model, optimizer, "auto:pace=on", across=mesh["site"], **files) as sync:
             # The rank becomes slower and slower, until that shows in its pace however busy the machine is.
             for turn in itertools.takewhile(lambda _: pace > 0.7, range(1, 40)):
                 for batch in sync.batches(batches, until=16 * turn):

@@ -1,4 +1,4 @@
-"""In a short run of Adam, as in fine-tuning, local steps are as long as DDP's."""
+"""In a short run of Adam, as in fine-tuning, scale-rate=on makes local steps as long as DDP's."""
 
 import copy
 import functools
@@ -17,6 +17,7 @@ from tutti_torch import Membership, synchronize
 
 STEPS = 10
 RATE = 0.003
+SCALED = STREAMING.replace("+", ":scale-rate=on+")
 
 
 def fine_tune(kind, method, steps=120):
@@ -49,7 +50,7 @@ def fine_tune(kind, method, steps=120):
 
 @pytest.mark.parametrize("kind", ["head", "adapter"])
 def test_fine_tuning_keeps_most_of_what_bsp_gains_over_one_rank(kind):
-    losses = run_ranks(2, lambda _: [fine_tune(kind, method) for method in (None, "bsp", STREAMING)])
+    losses = run_ranks(2, lambda _: [fine_tune(kind, method) for method in (None, "bsp", SCALED)])
     alone, bsp, local = map(sum, zip(*losses))
     assert bsp < 0.98 * alone
     assert (alone - local) / (alone - bsp) >= 0.5
@@ -77,21 +78,50 @@ def train(model, optimizer, stream, steps=range(STEPS)):
 
 
 @pytest.mark.parametrize(
-    ("kind", "steps", "notes", "warnings"),
-    [(torch.optim.Adam, STEPS, 1, 0), (torch.optim.Adam, 0, 0, 1), (torch.optim.Adamax, STEPS, 0, 0)],
+    ("kind", "method", "steps", "advice"),
+    [
+        (torch.optim.Adam, STREAMING, STEPS, "add the option scale-rate=on"),
+        (torch.optim.Adam, STREAMING, 0, "pass steps="),
+        (torch.optim.Adam, SCALED, 0, "pass steps="),
+        (torch.optim.Adam, STREAMING, 400, None),
+        (torch.optim.Adam, "local:period=4:scale-rate=off", STEPS, None),
+        (torch.optim.Adamax, SCALED, STEPS, None),
+    ],
 )
-def test_the_user_is_told_once(capfd, kind, steps, notes, warnings):
+def test_the_rate_is_the_users_and_the_option_is_suggested_once(capfd, kind, method, steps, advice):
     def body(rank):
         model = create()
         optimizer = kind(model.parameters(), RATE)
-        with synchronize(model, optimizer, STREAMING, steps=steps) as sync:
-            assert (max(train(model, optimizer, rank)) > RATE) == bool(notes)
-        return sync.statistics()["shortfall"]
+        with synchronize(model, optimizer, method, steps=steps):
+            assert train(model, optimizer, rank) == [RATE] * STEPS
 
-    shortfall = run_ranks(3, body)[0]
-    log = capfd.readouterr().err
-    assert log.count("learning rate is scaled up") == notes
-    assert log.count(f"{shortfall:.1f} times shorter than DDP's; pass steps=") == warnings
+    run_ranks(3, body)
+    lines = [line for line in capfd.readouterr().err.splitlines() if "scale-rate=on" in line]
+    assert [advice in line for line in lines] == ([True] if advice else [])
+
+
+@pytest.mark.parametrize("method", ["local:period=4", "local:period=4:delay=1:fragments=2"])
+def test_weights_stay_where_the_program_has_frozen_or_reset_them(method):
+    def body(rank):
+        model = nn.Sequential(nn.Linear(16, 64), nn.Linear(64, 8))
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with synchronize(model, optimizer, method) as sync:
+            for step in range(160):
+                backward(model, rank, step)
+                model[0].bias.grad.fill_(-1)
+                model[1].bias.grad.fill_(-1)
+                if step == 120:
+                    model[1].bias.data.zero_()
+                if step >= 120:
+                    model[0].bias.grad = model[1].bias.grad = None
+                optimizer.step()
+                if step == 131:  # the deltas from before the freeze have arrived
+                    frozen = model[0].bias.detach().clone()
+            sync.finish()
+        assert frozen.min() > 1 and torch.equal(model[0].bias, frozen)
+        assert model[1].bias.abs().max() < 0.1
+
+    run_ranks(2, body)
 
 
 def test_schedulers_and_checkpoints_never_see_the_factor():
@@ -102,7 +132,7 @@ def test_schedulers_and_checkpoints_never_see_the_factor():
             torch.optim.AdamW([model.bias], torch.tensor(0.25)),
         ]
         schedulers = [torch.optim.lr_scheduler.ExponentialLR(each, 0.5) for each in optimizers]
-        with synchronize(model, optimizers, STREAMING, steps=STEPS) as sync:
+        with synchronize(model, optimizers, SCALED, steps=STEPS) as sync:
             for step in range(STEPS):
                 backward(model, rank, step)
                 for optimizer, scheduler in zip(optimizers, schedulers):
@@ -119,7 +149,7 @@ def test_the_ranks_of_a_replica_have_the_same_rates_and_resume_to_the_bit():
         def start():
             model = wrap(create())
             optimizer = torch.optim.AdamW(model.parameters(), RATE)
-            return model, optimizer, synchronize(model, optimizer, STREAMING, across=mesh["site"], steps=14)
+            return model, optimizer, synchronize(model, optimizer, SCALED, across=mesh["site"], steps=14)
 
         rank = distributed.get_rank()
         model, optimizer, sync = start()
@@ -150,7 +180,7 @@ def test_the_ranks_of_an_elastic_site_have_the_same_rates(processes, tmp_path): 
         model = wrap(create())
         optimizer = torch.optim.AdamW(model.parameters(), RATE)
         members = Membership(tmp_path / "store", expected_ranks=2)
-        with synchronize(model, optimizer, STREAMING, across=members, steps=STEPS) as sync:
+        with synchronize(model, optimizer, SCALED, across=members, steps=STEPS) as sync:
             rates = train(model, optimizer, 2 * sync.replica + distributed.get_rank())
         shortfall = sync.statistics()["shortfall"]
         assert 1.05 < shortfall == pytest.approx(sum(rates) / STEPS / RATE)

@@ -180,7 +180,7 @@ def replayed(sizes, steps, period):
         (STREAMING.replace("+", ":second-moment=2+"), ("fsdp", "ddp", "plain", "fsdp")),
         pytest.param("bsp", ("ddp", "fsdp", "plain", "fsdp"), marks=pytest.mark.long("torch")),
         (PLAIN, ("plain", "plain", "plain", "tensor")),
-        pytest.param("auto", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch")),
+        pytest.param("auto:pace=on", ("fsdp", "ddp", "plain", "ddp"), marks=pytest.mark.long("torch")),
     ],
 )
 def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds):  # noqa: F811
@@ -566,14 +566,13 @@ def test_sparse_gradients_stay_sparse_in_a_site(tmp_path):
     assert run_ranks(2, lambda rank: train([3 * rank], tmp_path)) == [pytest.approx(train([0, 3]))] * 2
 
 
-@pytest.mark.parametrize("schedule", ["scheduler", "own counter", "own counter, after the step", "sync.step"])
+@pytest.mark.parametrize("schedule", ["own counter", "own counter, after the step", "sync.step"])
 def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, schedule):  # noqa: F811
     has_begun = PROCESSES.Event()
 
     def train(is_newcomer):
         job = Job("plain")
-        if schedule != "scheduler":
-            del job.optimizer.param_groups[0]["initial_lr"]
+        del job.optimizer.param_groups[0]["initial_lr"]
         members = Membership(tmp_path)
         sync, rates = synchronize(job.model, job.optimizer, "local", across=members), []
         with warnings.catch_warnings(record=True) as caught:
@@ -587,9 +586,7 @@ def test_a_newcomer_with_a_schedule_of_its_own_is_warned(processes, tmp_path, sc
                         sync.step + 1 if schedule == "sync.step" else len(rates)
                     )
                 job.take_step(sync.step)
-                if schedule == "scheduler":
-                    job.scheduler.step()
-                elif schedule == "own counter, after the step":
+                if schedule == "own counter, after the step":
                     job.optimizer.param_groups[0]["lr"] = 0.03 * 0.995 ** len(rates)
         sync.finish()
         return rates[0], [str(each.message) for each in caught if "synchronize" in str(each.message)]

@@ -297,9 +297,13 @@ def uses_python_reducer(ddp: DistributedDataParallel) -> bool:
     return _attribute(_DDP, ddp, "_use_python_reducer")
 
 
+def python_comm_hooks(ddp: DistributedDataParallel) -> list[Callable[..., object]]:
+    return [hook for hook, _ in _attribute(_DDP, ddp, "_comm_hooks")]
+
+
 def has_comm_hook(ddp: DistributedDataParallel) -> bool:
     built_in_hook = _attribute(_DDP, ddp, "_get_ddp_logging_data")().get("comm_hook")
-    return bool(built_in_hook or _attribute(_DDP, ddp, "_comm_hooks"))
+    return bool(built_in_hook or python_comm_hooks(ddp))
 
 
 def replace_ddp_reducer(

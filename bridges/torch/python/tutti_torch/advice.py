@@ -41,10 +41,8 @@ def watch(
             stacklevel=1,
         )
     culprit, advice = f"the codec {codec!r}", engine.codec_advice(codec)
-    # What a codec leaves out of a delta never passes through the optimizer. But a codec with a momentum of
-    # its own, such as dgc, adds it to that of the optimizer.
-    has_momentum = entry and any(option.name == "momentum" for option in entry.options)
-    if not advice.without_momentum or not (compresses_gradients or has_momentum):
+    # What a codec leaves out of a delta never passes through the optimizer.
+    if not advice.without_momentum or not compresses_gradients:
         if not any(isinstance(each, SGD) for each in optimizers):  # the advice of methods is only for SGD
             return
         culprit, advice = f"the method {method!r}", engine.method_advice(method)

@@ -143,8 +143,7 @@ class Synchronizer:
     def steps_differ(self) -> bool:
         """Whether slow ranks may take fewer steps than fast ranks.
 
-        If so, call your own collectives only after a loop over `batches()` or inside `averaged_model()`. With
-        the method "auto", this property becomes true at the first loop over `batches()`.
+        If so, call your own collectives only after a loop over `batches()` or inside `averaged_model()`.
         """
         return self._run.steps_differ
 
@@ -166,8 +165,8 @@ class Synchronizer:
         - `sent_bytes`: the payload bytes that this rank has sent, without reductions in shared memory.
         - `drops`: how often this rank's replica has diverged and been reset to the global model.
         - `pace`: the fraction of the run's steps that this rank currently takes, from 0 to 1.
-        - `shortfall`: the mean factor by which a short run multiplies Adam's learning rate. If `steps` was
-          not passed to `synchronize()`, the factor is computed but not applied.
+        - `shortfall`: the mean factor by which `scale-rate=on` multiplies Adam's learning rate in a short
+          run. If that option or `steps` was omitted, the factor is computed but not applied.
         - `seconds`: the time that this rank has spent in tutti instead of computing.
 
         In an elastic run, the three counts of exchanges refer to the whole run.
@@ -181,15 +180,14 @@ class Synchronizer:
         An epoch has as many steps as the longest loader provides. In an elastic run, each worker counts by
         its own loader. If a loader has no length, the epoch lasts until all ranks have run out of data.
 
-        With the method "auto", the first such loop allows slow ranks to skip steps, unless you have set
-        `pace=off`. A rank that skips steps gets fewer batches. If `steps_differ` is true, the next call
-        therefore continues where this rank has stopped, and wraps around at the end of the loader. The
-        position carries over to a new loader of the same length, and is saved in `state_dict()`.
+        A rank that skips steps gets fewer batches. If `steps_differ` is true, the next call therefore
+        continues where this rank has stopped, and wraps around at the end of the loader. It also does so with
+        the method "auto", unless you have set `pace=off`. The position carries over to a new loader of the
+        same length, and is saved in `state_dict()`. In all other cases, each call starts the loader anew.
 
         Args:
-            loader: This rank's batches, which are yielded unchanged. tutti does not split the data. If
-                `steps_differ` is false, each call starts the loader anew, so pass an iterator to continue
-                after `until`.
+            loader: This rank's batches, which are yielded unchanged. tutti does not split the data. Pass
+                an iterator to continue after `until` with any method.
             until: Ends the loop early, when `step` reaches this number.
 
         Raises:
@@ -312,7 +310,8 @@ class Synchronizer:
 
         If every rank loads its own state, with the same layout of ranks and the same method, the run is
         bit-identical to an uninterrupted one, unless `depends_on_time` is true. Otherwise, all replicas
-        continue from the model of replica 0, with the saved step count and outer optimizer.
+        continue from the model of replica 0, with the saved step count and outer optimizer. For what a codec
+        has not sent yet, see "Resume on other ranks or with another codec" in docs/reference/pytorch.md.
 
         An elastic run resumes from the newest state that any worker has loaded, without codec residuals or
         pending exchanges. In a worker with several ranks, the ranks other than rank 0 restore only the step
@@ -356,7 +355,7 @@ def synchronize(
 
     All ranks must call this function. It installs hooks, so that `backward()` and `optimizer.step()`
     communicate as the method requires, and update the model in place. In synchronous steps, the gradients are
-    averaged by the time `backward()` returns, as with DDP. Elastic runs and a few kinds of models average
+    averaged by the time `backward()` returns, as with DDP. Asynchronous methods average the gradients
     only in `optimizer.step()`; see "When gradients are averaged" in docs/reference/pytorch.md. A model
     without a DDP wrapper gains a `no_sync()` method for gradient accumulation.
 
@@ -371,9 +370,9 @@ def synchronize(
             optimizer state, unless the method sets `optimizer-state=` or `second-moment=`.
         method: A string such as "local:period=16", or an object such as `DiLoCo(period=100)`; see
             docs/reference/methods.md. The default, "bsp", is synchronous SGD. "auto" chooses a method and a
-            codec from the measured step time and network speed. It lets slow ranks skip steps if you loop
-            over `sync.batches()`, set `pace=on`, or run elastically. If ranks may skip steps, pass
-            `scheduler`, and let `sync.batches()` or `sync.step` end your loop.
+            codec from the measured step time and network speed. With `pace=on`, it lets slow ranks skip
+            steps, which suits ranks with similar data. If ranks may skip steps, pass `scheduler`, and let
+            `sync.batches()` or `sync.step` end your loop.
         codec: The quantization or sparsification of the gradients or model updates that are sent, such as
             "int4" or `Int4(skip=[model.norm])`.
         across: The DeviceMesh dimension that crosses the slow network, or a ProcessGroup with one rank from
@@ -385,10 +384,10 @@ def synchronize(
             or join at any time. A joining worker receives the model, learning rate, scheduler, scaler and
             step count. It also receives the optimizer state, unless it starts from the global model of local
             SGD. A step that a failure interrupts has no effect, so let `sync.step` end your loop.
-        steps: The planned number of optimizer steps, equal on all ranks, or 0 if unknown. Below 500, "local"
-            and "auto" raise the learning rate of Adam and AdamW by up to a factor of two; see "Short runs"
-            in docs/reference/methods.md. An elastic run counts as complete after this many steps. The
-            methods sync-switch and smooth-switch require this argument.
+        steps: The planned number of optimizer steps, equal on all ranks, or 0 if unknown. "auto" chooses
+            its period by it, and the option scale-rate=on needs it; see "Short runs" in
+            docs/reference/methods.md. An elastic run counts as complete after this many steps. The methods
+            sync-switch and smooth-switch require this argument.
         scheduler: A learning rate scheduler. tutti steps it once per step of the run, so do not step it
             yourself.
         scaler: Your GradScaler. A step that the scaler skips on one rank then still counts. Without this
@@ -421,8 +420,8 @@ def synchronize(
         raise ValueError(f"synchronize: batch_size={batch_size}; expected at least one sample")
     parallelism = Parallelism("synchronize", model, across)
     replica = Replica(parallelism, optimizer, method, codec, offload)
-    # The optimizer of Accelerate has a scaler of its own.
-    can_merge = _can_merge_optimizers(replica, scaler or getattr(optimizer, "scaler", None))
+    scaler_of_optimizer = getattr(optimizer, "scaler", None)
+    can_merge = _can_merge_optimizers(replica, scaler or scaler_of_optimizer)
     lists_optimizer_state = can_merge and not scales_loss
     if can_merge and engine.may_return_to_bsp(method_spec, lists_optimizer_state):
         replica.let_engine_merge_optimizers()
@@ -433,6 +432,8 @@ def synchronize(
         steps=steps,
         scheduler=scheduler,
         scaler=scaler,
+        scaler_of_optimizer=scaler_of_optimizer,
+        scales_loss=scales_loss,
         random_seed=seed,
         journal=journal,
         replay=replay,

@@ -275,6 +275,10 @@ def start_mpi_if_whole_job(timeout: timedelta) -> None:
         time.sleep(min(0.001 + waited / 8, 1))
     if sorted(map(int, store.multi_get(keys))) != list(range(size)):
         return
+    # If MPI does not load, the session carries no data and ends at once, so it must not ask for a secret.
+    needs_no_secret = "TUTTI_SECRET_FILE" not in os.environ and os.environ.get("TUTTI_ENCRYPT") != "on"
+    if needs_no_secret:
+        os.environ["TUTTI_SECRET_FILE"] = "off"
     try:
         _, uses_mpi = _start_session(launcher, timeout)
         if not uses_mpi:
@@ -282,6 +286,9 @@ def start_mpi_if_whole_job(timeout: timedelta) -> None:
     except ValueError as error:  # the group does not need MPI to form
         if rank == 0:
             _log.warning("tutti: messages between nodes use TCP instead of MPI: %s", error)
+    finally:
+        if needs_no_secret:
+            del os.environ["TUTTI_SECRET_FILE"]
 
 
 def read_launcher() -> None:

@@ -1,33 +1,52 @@
 """The buffers that all ranks take from one rank, as under DistributedDataParallel.
 
 The engine copies them between replicas; see buffer_exchange.hpp. This file shows them to the
-engine, tells cheaply which are constant, and copies them inside a replica.
+engine, tells which are constant, and copies them inside a replica.
 """
 
-import ctypes
+import functools
 import warnings
-import weakref
-import zlib
 from collections.abc import Iterator
 
 import torch
 from torch import distributed
 
-from .. import _torch_private
+from .. import _torch_private, engine
 from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local
 from .parallelism import Parallelism
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-_SMALL_BYTES = 2**16  # a buffer up to this size in host memory is compared in every check
-_MAX_CHECKS_WITHOUT_READING = 256
+_CHUNK_WORDS = 2**20  # of 32 bits, which a device hashes at a time
+_SMALL_BYTES = 2**16  # up to this size, a copy to the host is faster than a hash on the device
 _CHANGED = -1  # in place of a checksum
+_INTACT = 1  # see Buffer
+_FLAG_RANGE = 2**24  # fp32 holds these integers exactly
 
 
 def checksum_of(tensor: torch.Tensor) -> int:
-    values = tensor.detach().cpu().contiguous()
-    return zlib.crc32((ctypes.c_char * values.nbytes).from_address(values.data_ptr()))
+    """Returns a number that is not negative, and fits into int64."""
+    return engine.hash_of(tensor.detach().cpu().contiguous()) >> 1
+
+
+@functools.cache
+def _random_factors(device: torch.device) -> torch.Tensor:
+    generator = torch.Generator().manual_seed(0)
+    return torch.randint(2**62, [_CHUNK_WORDS], generator=generator, device="cpu").to(device)
+
+
+def _checksum_on_device(tensor: torch.Tensor) -> int:
+    """Copies only a multilinear hash of each chunk to the host. Its sums wrap around."""
+    if tensor.is_cpu or tensor.nbytes <= _SMALL_BYTES:
+        return checksum_of(tensor)
+    values = tensor.detach().contiguous().view(-1).view(torch.uint8)
+    if values.storage_offset() % 4:
+        values = values.clone()
+    words, rest = values.split([len(values) // 4 * 4, len(values) % 4])
+    factors = _random_factors(tensor.device)
+    chunks = [*words.view(torch.int32).split(_CHUNK_WORDS), rest]
+    return checksum_of(torch.stack([(each * factors[: len(each)]).sum() for each in chunks]))
 
 
 def dense_buffers(parallelism: Parallelism) -> Iterator[tuple[str, torch.nn.Module, str]]:
@@ -44,8 +63,9 @@ class Buffer:
     """One buffer of a module, which may rebind it.
 
     The engine has only fp32. So a buffer of a type that fp32 cannot hold travels as its bits, with
-    up to 16 in each value. A flag precedes the values, which is 0 if the buffer has lost its size
-    or type, as a cache does that grows. Such a buffer is neither read nor written.
+    up to 16 in each value. A flag precedes the values, which is _INTACT unless the buffer has lost its
+    size or type. Such a buffer is neither read nor written. Its flag is 0 if it is a cache, which no
+    checkpoint has, and otherwise a negative hash, which shows whether the ranks differ.
     """
 
     def __init__(self, module: torch.nn.Module, key: str) -> None:
@@ -55,9 +75,7 @@ class Buffer:
         self.count = 1 + len(self._words_of(local(self._tensor()).detach().contiguous()))
         self._is_source_intact = False
         self.checksum = _CHANGED  # of the values at the start of the run, if they have stayed
-        self._checks = 0
-        self._seen_tensor: weakref.ref[torch.Tensor] | None = None
-        self._seen_stamp: tuple[int, int, int] | None = None
+        self._missed_flag: int | None = None  # of a source whose values this rank could not take
 
     def get(self) -> torch.Tensor | None:
         return getattr(self._module, self._key, None)
@@ -73,6 +91,14 @@ class Buffer:
     def is_intact(self) -> bool:
         return self._current_layout() == self._layout
 
+    def _flag(self) -> int:
+        if self.is_intact():
+            return _INTACT
+        values = self.get()
+        if values is None or not _torch_private.is_persistent_buffer(self._module, self._key):
+            return 0
+        return -1 - _checksum_on_device(values) % _FLAG_RANGE
+
     @staticmethod
     def _words_of(dense: torch.Tensor) -> torch.Tensor:
         values = dense.as_strided([dense.numel()], [1])
@@ -83,17 +109,20 @@ class Buffer:
     def read(self, offset: int, view: torch.Tensor) -> None:
         if not self.is_intact():
             view.zero_()
-            return
         if offset == 0:
-            view[:1].fill_(1)
+            view[:1].fill_(self._flag())
             view = view[1:]
-        words = self._words_of(self._tensor().detach().contiguous())
-        view.copy_(words[max(offset - 1, 0) :][: len(view)])
+        if self.is_intact():
+            words = self._words_of(self._tensor().detach().contiguous())
+            view.copy_(words[max(offset - 1, 0) :][: len(view)])
 
     def write(self, offset: int, view: torch.Tensor) -> None:
         """The engine writes a whole buffer, in consecutive chunks."""
         if offset == 0:
-            self._is_source_intact = bool(view[:1].cpu())
+            flag = int(view[:1].cpu())
+            own_flag = self._flag()
+            self._is_source_intact = flag == _INTACT
+            self._missed_flag = flag if flag != own_flag and min(flag, own_flag) < 0 else None
             view = view[1:]
         if not self._is_source_intact or not self.is_intact():
             return
@@ -114,31 +143,21 @@ class Buffer:
         if group.rank() > 0:
             self.write(0, values)
 
+    def _current_checksum(self) -> int:
+        return _checksum_on_device(self._tensor()) if self.is_intact() else _CHANGED
+
     def assume_constant(self) -> None:
-        self.checksum = checksum_of(self._tensor()) if self.is_intact() else _CHANGED
-        self._checks = 0
+        self.checksum = self._current_checksum()
 
-    def check(self, changed_buffers: int) -> None:
-        """Finds out whether the values have changed, without reading a large or GPU buffer often.
+    def check(self) -> None:
+        """Reads all values, since nothing else shows a write through `.data`, NumPy or a custom kernel."""
+        if self.checksum != _CHANGED and self._current_checksum() != self.checksum:
+            self.checksum = _CHANGED
 
-        The version counter misses writes through `.data`. So the values are also read at growing
-        intervals, and whenever the model's count of `changed_buffers` has risen.
-        """
-        if self.checksum == _CHANGED or not self.is_intact():
-            self.checksum = _CHANGED
-            return
-        values = self._tensor()
-        version = 0 if values.is_inference() else _torch_private.version_counter(values)
-        stamp = (values.data_ptr(), version, changed_buffers)
-        is_rebound = self._seen_tensor is None or self._seen_tensor() is not values
-        is_touched = is_rebound or stamp != self._seen_stamp
-        self._seen_stamp = stamp
-        self._seen_tensor = weakref.ref(values)
-        self._checks += 1
-        is_due = self._checks.bit_count() == 1 or self._checks % _MAX_CHECKS_WITHOUT_READING == 0
-        is_cheap = values.is_cpu and values.nbytes <= _SMALL_BYTES
-        if (is_touched or is_due or is_cheap) and checksum_of(values) != self.checksum:
-            self.checksum = _CHANGED
+    def differs_after_resizing(self) -> bool:
+        """Whether this rank could not copy the buffer of another, and has not arrived at its values since."""
+        flag, self._missed_flag = self._missed_flag, None
+        return flag is not None and flag != self._flag()
 
 
 class Buffers:
@@ -157,7 +176,6 @@ class Buffers:
         self.statistics: set[str] = set()
         self.private: set[str] = set()
         self._known: set[str] = set()
-        self._changed: set[Buffer] = set()
         for name, module, key in dense_buffers(parallelism):
             self._known.add(name)
             if key in _STATISTICS and _torch_private.is_batch_or_instance_norm(module):
@@ -172,14 +190,11 @@ class Buffers:
             self._inside = group_of_tutti(inside)
 
     def assume_constant(self) -> None:
-        self._changed.clear()
         for buffer in self.copied.values():
             buffer.assume_constant()
 
     def is_constant(self, buffer: Buffer) -> bool:
-        buffer.check(len(self._changed))
-        if buffer.checksum == _CHANGED:
-            self._changed.add(buffer)
+        buffer.check()
         return buffer.checksum != _CHANGED
 
     def copy_inside_replica(self) -> None:
@@ -192,16 +207,22 @@ class Buffers:
             if _CHANGED in checksums or len(set(checksums)) > 1:
                 buffer.broadcast(self._inside)
 
-    def warn_of_new_shapes(self) -> None:
-        """Buffers that no checkpoint has are left out: one that grows is a cache."""
+    def require_equal_after_resizing(self) -> None:
+        for name, buffer in self.copied.items():
+            if buffer.differs_after_resizing():
+                raise RuntimeError(
+                    f"synchronize: the buffer {name} differs between the ranks, and cannot be copied because "
+                    "its size or type has changed; give it its final form before synchronize(), for example "
+                    "by a forward pass. If it is a cache, register it with persistent=False"
+                )
+
+    def warn_of_new_buffers(self) -> None:
+        """Buffers that no checkpoint has are left out, since they are caches."""
         for name, module, key in dense_buffers(self._parallelism) if self._is_copying else ():
-            is_resized = name in self.copied and not self.copied[name].is_intact()
-            is_new = is_resized or name not in self._known
-            if is_new and _torch_private.is_persistent_buffer(module, key):
+            if name not in self._known and _torch_private.is_persistent_buffer(module, key):
                 warnings.warn(
-                    f"synchronize: the buffer {name} is new, or has a new size or type, "
-                    "so each rank keeps its own; give the buffer its final form before "
-                    "synchronize(), for example by a forward pass",
+                    f"synchronize: the buffer {name} is new, so each rank keeps its own; create the buffer "
+                    "before synchronize(), for example by a forward pass",
                     stacklevel=1,
                 )
                 return

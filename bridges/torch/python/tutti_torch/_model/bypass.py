@@ -1,10 +1,11 @@
 """Keeps DistributedDataParallel and HSDP from averaging gradients between replicas, which is tutti's task.
 
 Their users expect the average to be there when backward returns, for example to clip it. So if a method
-shares the gradient of a step, the exchange also takes place in backward; see backward.py. Each class here has
-remove(), which undoes what it has changed.
+shares the gradient of a step, the exchange also takes place in backward; see backward.py and
+end_of_backward.py. Each class here has remove(), which undoes what it has changed.
 """
 
+import inspect
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
@@ -16,9 +17,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from .. import _torch_private
 from .backward import BackwardHooks, BackwardWatch, NoSync
+from .end_of_backward import EndOfBackward
 from .hsdp import NarrowedGroup, replicate_group_of
 from .parallelism import Parallelism
 
+# The modules of torch.distributed.algorithms whose hooks only average the gradients, perhaps with a loss.
+_AVERAGING_HOOKS = tuple(
+    f"ddp_comm_hooks.{name}" for name in ("default_hooks", "powerSGD_hook", "quantization_hooks")
+)
 # By model, so that a copy of a model has none.
 _bypasses: "weakref.WeakKeyDictionary[object, weakref.ref[_Bypass]]" = weakref.WeakKeyDictionary()
 
@@ -49,19 +55,35 @@ def refuse_lost_features(parallelism: Parallelism) -> None:
                 "synchronize: tutti takes over DDP's communication, and cannot keep "
                 f"{feature}; create DistributedDataParallel without that"
             )
+    if parallelism.across and not parallelism.part_inside(ddp.process_group):
+        _check_hooks(ddp)
 
 
-def _warn_of_hooks(ddp: DistributedDataParallel) -> None:
+def _only_averages(hook: object) -> bool:
+    """Looks into wrappers too, such as the result of fp16_compress_wrapper()."""
+    captured = inspect.getclosurevars(hook).nonlocals.values() if inspect.isfunction(hook) else ()
+    is_known = getattr(hook, "__module__", "").endswith(_AVERAGING_HOOKS)
+    return is_known and all(_only_averages(each) for each in captured if callable(each))
+
+
+def _check_hooks(ddp: DistributedDataParallel) -> None:
+    """PyTorch's own hooks compute the mean, as tutti does. Any other hook may compute something else."""
+    if hasattr(ddp, "buffer_hook"):
+        raise ValueError(
+            "synchronize: DDP's hook for buffers would not be called, since all ranks take the buffers of "
+            "one; remove the hook, and combine the buffers in the module instead"
+        )
+    for hook in _torch_private.python_comm_hooks(ddp):
+        if not _only_averages(hook):
+            raise ValueError(
+                f"synchronize: DDP's communication hook {getattr(hook, '__name__', hook)} would not be "
+                "called, since tutti averages the gradients; remove the hook. Pass codec= to compress the "
+                "gradients, and change them with Tensor.register_hook() or after backward()"
+            )
     if _torch_private.has_comm_hook(ddp):
         warnings.warn(
             "synchronize: DDP's communication hook is not called any more, since tutti "
             "averages the gradients; to compress them, pass codec=",
-            stacklevel=1,
-        )
-    if hasattr(ddp, "buffer_hook"):
-        warnings.warn(
-            "synchronize: DDP's hook for buffers is not called any more, and all ranks "
-            "take the buffers of one; combine them in the module instead",
             stacklevel=1,
         )
 
@@ -119,7 +141,6 @@ class _Bypass:
         self._type = type(model)
         self._hooks = hooks
         self._expected_in: int | None = None  # the step in which each further pass averages the gradients
-        _warn_of_hooks(model)
         _BypassedForward.require_support()
         # DDP's buckets are as large as the gradients. A new reducer would lack the program's hook, though.
         self._frees_buckets = not _torch_private.has_comm_hook(model)
@@ -156,62 +177,25 @@ class _Bypass:
             self._hooks.after_evaluation()
 
 
-class _EndOfBackward:
-    """Exchanges the gradients after DDP or FSDP2 has averaged them inside the replica."""
-
-    def __init__(self, hooks: BackwardHooks) -> None:
-        self._hooks = hooks
-        self._task: int | None = None
-
-    def request(self) -> None:
-        """Call it at least once during the last backward pass of a step."""
-        # A pipeline schedule reduces its gradients outside of backward, where the number is -1.
-        task = _torch_private.current_backward_pass()
-        if task not in (-1, self._task):
-            self._task = task
-            # A callback that a callback queues runs after those of DDP and FSDP2.
-            queue = _torch_private.call_after_backward
-            queue(lambda: queue(self._exchange))
-
-    def _exchange(self) -> None:
-        self._hooks.begin_backward()
-        self._hooks.end_backward()
-
-
 class NarrowedDdp:
     """Makes a DDP that spans several replicas average only inside its own."""
 
-    def __init__(
-        self,
-        parallelism: Parallelism,
-        parameters: Sequence[nn.Parameter] = (),
-        end: _EndOfBackward | None = None,
-    ) -> None:
+    def __init__(self, parallelism: Parallelism) -> None:
         assert parallelism.ddp
         self._ddp = parallelism.ddp
         self._group = parallelism.ddp.process_group
-        self._end = end
         inside = parallelism.part_inside(self._group)
         assert inside
         _torch_private.set_ddp_group(self._ddp, inside)
-        self._handles = [
-            parameter.register_post_accumulate_grad_hook(self._after_gradient) for parameter in parameters
-        ]
-
-    def _after_gradient(self, _: torch.Tensor) -> None:
-        if self._end and self._ddp.require_forward_param_sync:  # false after a forward pass under no_sync()
-            self._end.request()
 
     def remove(self) -> None:
-        for hook in self._handles:
-            hook.remove()
         _torch_private.set_ddp_group(self._ddp, self._group)
 
 
 class NarrowedHsdp:
     """Makes all units of HSDP that span several replicas average only inside their own."""
 
-    def __init__(self, parallelism: Parallelism, end: _EndOfBackward | None = None) -> None:
+    def __init__(self, parallelism: Parallelism) -> None:
         self._originals = {
             each: group for each in parallelism.fsdp_groups() if (group := each.replicate_group())
         }
@@ -226,8 +210,7 @@ class NarrowedHsdp:
                 "between the replicas, which is up to tutti; remove that call, and use a codec to compress"
             )
         for parameters, whole in crossing.items():
-            narrowed = NarrowedGroup(whole, parallelism.part_inside(whole), end.request if end else None)
-            parameters.set_replicate_group(narrowed)
+            parameters.set_replicate_group(NarrowedGroup(whole, parallelism.part_inside(whole)))
 
     def remove(self) -> None:
         for parameters, group in self._originals.items():
@@ -242,16 +225,16 @@ def take_over_backward(
     Returns handles whose remove() undoes that.
     """
     ddp = parallelism.ddp
-    end = _EndOfBackward(hooks)
     # The schedule of a pipeline has a backward pass for each microbatch, and may compute gradients by hand.
     if parallelism.is_plain() and not parallelism.may_have_stages():
         no_sync = NoSync(parallelism.module, hooks)
         return [no_sync, BackwardWatch(parameters, hooks, no_sync.synchronizes)]
     if not parallelism.across:  # the whole job is this replica
-        return []
+        return [EndOfBackward(parallelism, parameters, hooks)]
     if not ddp:
-        return [NarrowedHsdp(parallelism, end)]
+        return [NarrowedHsdp(parallelism), EndOfBackward(parallelism, parameters, hooks)]
     if not parallelism.part_inside(ddp.process_group):
         bypass = _Bypass(parallelism, hooks)
         return [BackwardWatch(parameters, hooks, bypass.synchronizes), bypass]
-    return [NarrowedDdp(parallelism, parameters, end)] if parallelism.crosses(ddp.process_group) else []
+    end = EndOfBackward(parallelism, parameters, hooks)
+    return [NarrowedDdp(parallelism), end] if parallelism.crosses(ddp.process_group) else [end]

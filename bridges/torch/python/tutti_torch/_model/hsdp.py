@@ -1,6 +1,5 @@
 """The process group that keeps HSDP's allreduce inside a replica. bypass.py installs it."""
 
-from collections.abc import Callable
 from datetime import timedelta
 
 import torch
@@ -23,20 +22,13 @@ class NarrowedGroup(distributed.ProcessGroup):
     Args:
         whole: The replicate group of the mesh.
         inside: The part of `whole` in this replica, or None if that is this rank alone.
-        after_allreduce: Is called after each allreduce.
     """
 
-    def __init__(
-        self,
-        whole: distributed.ProcessGroup,
-        inside: distributed.ProcessGroup | None,
-        after_allreduce: Callable[[], None] | None,
-    ) -> None:
+    def __init__(self, whole: distributed.ProcessGroup, inside: distributed.ProcessGroup | None) -> None:
         super().__init__(whole.rank(), whole.size())
         self.whole = whole
         self._inside = inside
         self._replicas = whole.size() // (inside.size() if inside else 1)
-        self._after_allreduce = after_allreduce
 
     def allreduce(  # type: ignore[override]
         self, tensors: list[torch.Tensor], options: distributed.AllreduceOptions
@@ -46,8 +38,6 @@ class NarrowedGroup(distributed.ProcessGroup):
             distributed.all_reduce(gradients, options.reduceOp, self._inside)
         if options.reduceOp == distributed.ReduceOp.SUM:  # the other op of HSDP is AVG
             gradients.mul_(self._replicas)
-        if self._after_allreduce:
-            self._after_allreduce()
         return _CompletedWork()
 
 

@@ -2,9 +2,10 @@
 
 import contextlib
 import copy
+import gc
 import warnings
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import nn
@@ -12,6 +13,8 @@ from torch.optim import Optimizer
 
 from .. import _torch_private
 from .._backend.groups import local
+
+_T = TypeVar("_T")
 
 # The settings of an optimizer that schedulers change.
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")
@@ -49,6 +52,18 @@ def unwrapped(optimizer: object) -> list[Optimizer]:
             "or a list of them"
         )
     return [optimizer]
+
+
+def instances_of(kind: type[_T]) -> list[_T]:
+    """Searches all objects, because an optimizer knows neither its schedulers nor its GradScaler.
+
+    An instance refers to its class. Searching for those references is much faster than listing all objects,
+    and leaves the pages that a forked process shares with its parent unchanged.
+    """
+    classes = [kind]
+    for each in classes:
+        classes += each.__subclasses__()
+    return [each for each in gc.get_referrers(*classes) if issubclass(type(each), kind)]
 
 
 def holder_of_state(optimizer: Optimizer) -> Optimizer:
@@ -283,6 +298,6 @@ class Schedule:
     def require_untouched(self) -> None:
         if self._count is not None and self._increment and self._own_count() == self._count + self._increment:
             raise RuntimeError(
-                "synchronize: the program steps scheduler= too, so its schedule would run twice as fast; "
-                "remove the call of scheduler.step(), or leave out scheduler="
+                "synchronize: the program steps scheduler= too, but tutti advances it in every step; remove "
+                "the call of scheduler.step(), or for a schedule in epochs, leave out scheduler="
             )

@@ -77,6 +77,11 @@ def gpu_for(parameters: Iterable[torch.Tensor], offload: bool | None) -> torch.d
     return None
 
 
+def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
+    """Returns the type of a parameter's gradient, or float32 if the program allows any type."""
+    return getattr(parameter, "grad_dtype", parameter.dtype) or torch.float32
+
+
 def describe(
     name: str,
     values: torch.Tensor,
@@ -85,6 +90,7 @@ def describe(
     fragment: int = 0,
     is_direct: bool = False,
     dtype: torch.dtype | None = None,
+    has_bf16_gradient: bool = False,
 ) -> engine.Tensor:
     """Describes a tensor to the engine.
 
@@ -101,6 +107,7 @@ def describe(
         fragment=fragment,
         dtype=dtype,
         values=values if is_direct else None,
+        has_bf16_gradient=has_bf16_gradient,
     )
 
 
@@ -264,7 +271,8 @@ class Replica:
             )
         values = parameter if self.parallelism.is_site else rows
         dtype = None if get else parameter.dtype  # an optimizer chooses the type of its state later
-        self.tensors.append(describe(name, values, role, compress, fragment, is_direct, dtype))
+        is_bf16 = gradient_dtype(parameter) == torch.bfloat16
+        self.tensors.append(describe(name, values, role, compress, fragment, is_direct, dtype, is_bf16))
         self._sources.append(_Source(get or (lambda: parameter), sharers, name, dtype))
 
     def _step_count_of(self, parameter: nn.Parameter) -> Callable[[], torch.Tensor | None]:

@@ -25,7 +25,8 @@ class AveragedModel:
         # A schedule-free optimizer has separate weights for evaluation, and those are the ones to average.
         optimizers.set_modes(dict.fromkeys(self._modes, False))
         run.merge_buffers_in_replica()
-        run.change_model(run.engine.use_averaged_model)
+        if not run.membership:  # each worker evaluates its own replica
+            run.change_model(run.own_engine.use_averaged_model)
         run.share_integer_buffers()
         self.sample = run.replica.sample()
 
@@ -41,7 +42,8 @@ class AveragedModel:
     def _use_own_model(self) -> None:
         self._run.parallelism.reshard()
         optimizers.set_modes(self._modes)
-        self._run.engine.use_own_model()
+        if not self._run.membership:
+            self._run.own_engine.use_own_model()
         self._replica.write(self._own)
 
     @contextlib.contextmanager

@@ -159,6 +159,7 @@ class Checks:
         self._run = run
         self._replica = run.replica
         self._steps = 0  # since the start
+        self._has_checked_schedulers = False  # set at this worker's first step after it has joined
         self._lone_steps = 0  # of single optimizers, since the last request for a gradient
         self._first_sample: torch.Tensor | None = None  # set while the drift is measured
         self._drift: _Drift | None = None  # after the last step, until it is sent
@@ -307,8 +308,12 @@ class Checks:
                     "again"
                 )
         if self._run.newcomers and self._run.newcomers.checks_learning_rate():
+            if not self._has_checked_schedulers:
+                self._run.newcomers.require_current_schedulers(self._run.step())
             self._run.newcomers.check_learning_rate(self._run.step())
-        if 0 < self._steps < _CHECKED_STEPS:
+        if self._run.membership and not self._has_checked_schedulers:
+            self._has_checked_schedulers = self._run.membership.generation > 0
+        if self._steps > 0:
             self._run.schedule.require_untouched()
 
     def before_step_with_averaged_gradient(self, optimizer: Optimizer) -> None:
@@ -354,9 +359,10 @@ class Checks:
             self._crossings.after_step()
         elif not is_synchronous and self._run.parallelism.across:
             self._crossings = _CrossingWatch(self._run)
+        self._replica.buffer_kinds.require_equal_after_resizing()
         if self._steps.bit_count() == 1:  # after the steps 1, 2, 4, 8 and so on
             self._require_sendable_optimizers()
-            self._replica.buffer_kinds.warn_of_new_shapes()
+            self._replica.buffer_kinds.warn_of_new_buffers()
         if self._steps == 2:
             self._warn_of_changing_frozen_parameters()
         if self._steps > _CHECKED_STEPS:

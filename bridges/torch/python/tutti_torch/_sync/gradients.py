@@ -2,15 +2,16 @@
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch.optim import Optimizer
 
-from .._backend.groups import local
-from .._model.optimizers import SCHEDULED
-from .._model.replica import Replica
+from .._backend.groups import is_dtensor, local
+from .._model.optimizers import SCHEDULED, instances_of
+from .._model.replica import Replica, gradient_dtype
 from .checks import Checks
 from .run import Run
 
@@ -110,6 +111,8 @@ class Gradients:
         self._sent_settings: list[float] = []  # the settings that went with this rank's last gradient
         self._totals: _Totals | None = None  # of the last averaged gradient
         self._own_settings: list[_Setting] | None = None  # set while the optimizers have the mean settings
+        self.is_in_transit = False  # in an elastic run: whether the engine has a part of a gradient
+        self._scale: torch.Tensor | None = None  # of the loss in the last backward pass; see _loss_scale()
         # While backward overlaps with the exchange
         self._incomplete: set[int] | None = None  # the gradients that backward has yet to compute
         self._batch: list[int] = []  # the complete gradients that the engine lacks
@@ -125,6 +128,12 @@ class Gradients:
         """The number of ranks that have contributed to the last averaged gradient."""
         assert self._totals is not None
         return self._totals.ranks
+
+    @property
+    def may_lack_backward(self) -> bool:
+        """False if each of those ranks is known to have run backward, since all have used some parameter."""
+        assert self._totals is not None
+        return round(max(self._totals.has_gradient, default=0)) < self._totals.ranks
 
     # ---- To the engine
 
@@ -146,6 +155,26 @@ class Gradients:
         )
         self._run.engine.write_totals(totals.to_numbers())
 
+    @functools.cached_property
+    def _scaler(self) -> torch.amp.GradScaler | None:
+        """The scaler of the run, or else one that the program has not passed to synchronize()."""
+        if self._run.scaler:
+            return self._run.scaler
+        found = [each for each in instances_of(torch.amp.GradScaler) if each.is_enabled()]
+        if len(found) > 1:
+            raise ValueError(
+                "synchronize: the workers of an elastic run may differ in the scale of their loss, and this "
+                "program has several GradScalers; pass the one for this model as scaler="
+            )
+        return found[0] if found else None
+
+    def _loss_scale(self) -> torch.Tensor | None:
+        """Workers of an elastic run may differ in their scales, so their gradients travel unscaled."""
+        scaler = self._scaler if self._run.membership else None
+        if not (scaler and scaler.is_enabled()):
+            return None
+        return scaler.scale(torch.ones((), device=self._parameters[0].device))
+
     def _own_rows_of_gradient(self, parameter: torch.Tensor) -> torch.Tensor | None:
         gradient = parameter.grad
         if gradient is None:
@@ -153,15 +182,31 @@ class Gradients:
         if _is_partial(parameter):
             placements = cast("DTensor", parameter).placements
             gradient = cast("DTensor", gradient).redistribute(placements=placements)
-        return self._run.parallelism.own_rows(parameter, local(gradient).to_dense())
+        parallelism = self._run.parallelism
+        values = local(gradient).to_dense()
+        # PyTorch does not reduce such a gradient, and the program may do so only after backward.
+        if not parallelism.ddp and not is_dtensor(parameter) and (sharers := parallelism.sharers(parameter)):
+            sharers.reduce_scatter(values)
+        return parallelism.own_rows(parameter, values)
 
     def _write(self, numbers: list[int], is_zero: bool = False) -> None:
         rows = [None if is_zero else self._own_rows_of_gradient(self._parameters[each]) for each in numbers]
+        if self._scale is not None:
+            rows = [None if each is None else each / self._scale.to(each.device) for each in rows]
+        self.is_in_transit = self._run.membership is not None
         self._run.timed(self._run.engine.write_gradients, numbers, rows)
 
-    def write_all(self, is_zero: bool = False) -> None:
-        """Writes the gradients that the engine does not have yet, last first."""
+    def note_exchanged(self) -> None:
+        self.is_in_transit = False
+        self._incomplete = None
+
+    def write_all(self, is_zero: bool = False, is_scaled: bool = False) -> None:
+        """Writes the gradients that the engine does not have yet, last first.
+
+        `is_scaled` says that a GradScaler has not unscaled them yet.
+        """
         if self._incomplete is None:
+            self._scale = self._loss_scale() if is_scaled else None
             self._write_totals([not is_zero and parameter.grad is not None for parameter in self._parameters])
         numbers = (
             range(len(self._parameters)) if self._incomplete is None else [*self._incomplete, *self._batch]
@@ -175,6 +220,7 @@ class Gradients:
         `is_expected` says for each parameter whether the running pass adds to its gradient. The other
         gradients are complete already.
         """
+        self._scale = self._loss_scale()
         has_gradient = [each.grad is not None for each in self._parameters]
         self._write_totals([expected or has for expected, has in zip(is_expected, has_gradient)])
         self._incomplete = {number for number, expected in enumerate(is_expected) if expected}
@@ -241,8 +287,8 @@ class Gradients:
                 "skip optimizer.step() on all ranks or on none"
             )
 
-    def read(self) -> None:
-        """Gives the parameters the averaged gradient. Call it after read_totals()."""
+    def read(self, is_scaled: bool = False) -> None:
+        """Gives the parameters the averaged gradient. Call it after read_totals(); see also write_all()."""
         run = self._run
         totals = self._totals
         assert totals is not None
@@ -250,7 +296,7 @@ class Gradients:
         for number, parameter in enumerate(self._parameters):
             if totals.has_gradient[number] > 0.5:
                 if parameter.grad is None or parameter.grad.is_sparse or _is_partial(parameter):
-                    parameter.grad = torch.empty_like(parameter)
+                    parameter.grad = torch.empty_like(parameter, dtype=gradient_dtype(parameter))
                 gradients[number] = parameter.grad
             else:
                 parameter.grad = None
@@ -260,6 +306,8 @@ class Gradients:
         run.timed(run.engine.read_gradients, list(gradients), rows)
         for number, gradient in gradients.items():
             parameter = self._parameters[number]
+            if is_scaled and self._scale is not None:
+                local(gradient).mul_(self._scale.to(gradient.device))
             if sharers := run.parallelism.sharers(parameter):
                 run.timed(sharers.all_gather, local(gradient))
             if isinstance(run.replica.optimizer_of[parameter], torch.optim.SparseAdam):

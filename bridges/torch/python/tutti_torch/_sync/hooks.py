@@ -26,8 +26,8 @@ from .run import Run
 from .steps import Phase, Steps
 
 _ACCUMULATION_WARNING = (
-    "each backward pass exchanges the gradients, and this step has several, which also count as steps for "
-    "warmup= and for the plans of auto; run all but the last under model.no_sync(), or with "
+    "each backward pass exchanges the gradients, and this step has several, which may also count as steps "
+    "for warmup= and for the plans of auto; run all but the last under model.no_sync(), or with "
     "set_requires_gradient_sync(False) of FSDP2"
 )
 
@@ -139,7 +139,8 @@ class Hooks:
         if steps.phase is Phase.DROPPED:  # by an earlier optimizer of this step
             return
         if self._run.site and self._is_accumulating:
-            self.end_backward()
+            self._is_accumulating = False
+            self._run.site.average_gradients()
         joins = self._run.membership and steps.phase in (Phase.NOT_STARTED, Phase.JOINING)
         self._lifecycle.open_request(has_computed=True)
         self._loads.before_step()
@@ -156,16 +157,13 @@ class Hooks:
         if joins or not steps.request:
             steps.drop_step()
         elif steps.phase is Phase.COMPUTING:
-            if steps.shares_gradient and not steps.is_averaged_in_replica:
+            if self._run.membership and steps.is_averaged and getattr(optimizer, "found_inf", None):
+                # A fused optimizer skips the step itself. Workers without a GradScaler must skip it too.
+                self._replica.clear_gradients()
+                steps.note_new_gradient()
+            if steps.shares_gradient and not steps.is_averaged:
                 self._gradients.unscale(optimizer)
-            lacks_backward = steps.is_synchronous and not self._replica.has_gradient()
             steps.exchange_gradient()
-            if lacks_backward and self._replica.has_gradient():
-                self._run.warn_once(
-                    "this rank has called optimizer.step() without a backward pass, so it gets the gradient "
-                    "of the other ranks only now. If the program clips gradients, the replicas drift apart; "
-                    "run backward on all ranks, if need be with a loss that is multiplied by 0"
-                )
         elif steps.shares_between_replicas or (steps.shares_gradient and steps.stepped):
             self._checks.before_step_with_averaged_gradient(optimizer)
         if steps.phase is not Phase.DROPPED:
@@ -284,7 +282,7 @@ class Hooks:
 
     def begin_backward(self) -> bool:
         """A backward pass outside no_sync() has begun. Returns whether begin_sending() may follow."""
-        if self._gradients.is_sending:  # the last pass has ended with an exception
+        if self._gradients.is_sending or self._gradients.is_in_transit:  # an exception has ended a pass
             self._steps.abandon_exchange()
         self._steps.note_new_gradient()
         last, self._last_pass = self._last_pass, None
@@ -292,6 +290,8 @@ class Hooks:
             self._after_pass_without_step(last)
         else:
             self._skipped_steps = 0  # a synchronization point has given all ranks the same step
+        if self._run.site:  # its ranks first average among themselves
+            return False
         # Opening a request may change the weights, which the rest of this pass needs.
         return bool(self._steps.request) and not self._lifecycle.is_start_due() and self._open_exchange()
 
@@ -304,11 +304,11 @@ class Hooks:
 
     def end_backward(self) -> None:
         self._is_accumulating = False
-        if site := self._run.site:
-            site.average_gradients()
-        elif self._open_exchange():
-            if self._steps.replica_ranks > 1:
-                self._steps.average_in_replica()
+        if self._run.site and self._run.parallelism.is_plain():
+            self._run.site.average_gradients()
+        if self._open_exchange():
+            if self._steps.averages_in_passes:
+                self._steps.average_pass()
             else:
                 self._steps.exchange_gradient()
         if self._averages_in_backward() and not self._steps.stepped:
@@ -319,11 +319,13 @@ class Hooks:
     def _averages_in_backward(self) -> bool:
         """Other runs average gradients in optimizer.step().
 
-        In an elastic run, an exchange may fail and replace the model. And in a method that runs in rounds,
-        the result of an exchange need not belong to this rank's step.
+        In a method that runs in rounds, the result of an exchange need not belong to this rank's step. In an
+        elastic run, a new request may replace the model, and the scale of the loss must be known.
         """
-        is_training = self._steps.phase is not Phase.AVERAGED
-        return is_training and self._run.traits.is_lockstep and not self._run.membership
+        steps = self._steps
+        if self._run.membership:
+            return steps.phase is Phase.COMPUTING and steps.shares_gradient and not self._run.hides_loss_scale
+        return steps.phase is not Phase.AVERAGED and self._run.traits.is_lockstep
 
     def _open_exchange(self) -> bool:
         """Returns whether the running pass averages the gradients. If so, a request for them is open."""

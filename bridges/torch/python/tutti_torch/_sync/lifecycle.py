@@ -185,14 +185,11 @@ class Lifecycle:
         self._require_no_load()  # a slow rank may reach the next exchange without a step
         run = self._run
         steps = self._steps
-        enables_pace = run.may_enable_pace()  # this loop ends by the run, so a slow rank can skip steps in it
-        must_wait = steps.request and (enables_pace or run.steps_differ or run.step() >= until)
+        must_wait = steps.request and (run.steps_differ or run.step() >= until)
         if must_wait or self._has_left_loop:
             self._wait_at(SyncPoint.BATCHES)
-        if enables_pace:
-            run.enable_pace()
         self._start_if_due()
-        iterator = self._state.positions.one_pass(loader) if run.steps_differ else iter(loader)
+        iterator = self._state.positions.one_pass(loader) if run.continues_loaders else iter(loader)
         steps.begin_epoch(loader, until)
         try:
             yield from self._take_batches(iterator, until)

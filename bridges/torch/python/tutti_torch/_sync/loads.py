@@ -1,6 +1,6 @@
 """Notices that a program has put other weights into its model, as when it rolls back after a loss spike.
 
-The method would take the jump for progress, and its outer momentum would repeat the jump. Only the
+The method would take the jump for progress, and its outer momentum could amplify the jump. Only the
 program knows what a load means, so the next step raises an error unless restart() has been called.
 
 Programs also load an EMA for an evaluation, on any rank, and then put the weights back exactly.
@@ -192,9 +192,9 @@ class LoadWatch:
     # ---- Writes in place, which no hook announces. Ranks cannot agree on them, so harmful ones are errors.
 
     def _is_watching_writes(self) -> bool:
-        """Plain averaging takes a jump as it is, but these methods multiply deltas."""
+        """Other methods take a jump as it is, but these multiply deltas."""
         traits = self._run.traits
-        return (traits.has_outer_momentum or traits.skips_steps) and self._after_step is not None
+        return (traits.amplifies_jumps or traits.skips_steps) and self._after_step is not None
 
     def _is_jump(self, sample: torch.Tensor) -> torch.Tensor:
         assert self._after_step is not None
@@ -237,5 +237,5 @@ class LoadWatch:
             self._has_jumped = None
             raise RuntimeError(
                 "synchronize: the program has overwritten the weights between two steps, and "
-                f"{self._run.method!r} would repeat that jump; {self._remedy()}"
+                f"{self._run.method!r} could amplify that jump; {self._remedy()}"
             )

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from torch.amp import GradScaler
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._backend.encoding import pack, unpack, why_unsendable
 from .._backend.groups import assign, is_dtensor, local, placed_like, whole
@@ -44,7 +44,11 @@ def _require_sendable(owner: object, state: object) -> None:
 class Newcomers:
     """Sends and receives what a new member needs beyond the engine's tensors; see SyncHooks::pack_state."""
 
-    def __init__(self, replica: Replica, schedule: optimizers.Schedule, scaler: GradScaler | None) -> None:
+    def __init__(
+        self, replica: Replica, schedule: optimizers.Schedule, scaler: GradScaler | None, needs_scaler: bool
+    ) -> None:
+        """With `needs_scaler`, all workers must have a scaler."""
+        self._needs_scaler = needs_scaler
         self._replica = replica
         self._schedule = schedule
         self._scaler = scaler
@@ -55,6 +59,7 @@ class Newcomers:
         self._needs_optimizers = True  # whether a newcomer must get their state
         self._has_received = False  # since the last call of follow()
         self._received_rates: list[float] = []  # by parameter group, until they have been checked
+        self._position_of_sender = 0  # see _position_of_own_scheduler()
         self._rates_since_joining: dict[int, list[float]] = {}  # by step
         for optimizer in replica.optimizers:
             _require_sendable(optimizer, optimizer.state_dict()["param_groups"])
@@ -78,7 +83,8 @@ class Newcomers:
                 f"the optimizer {type(optimizer).__name__} with groups of {list(map(len, groups))} "
                 f"parameters (hash of their order {short_hash(groups)})"
             )
-        for role, part in {"scheduler": self._schedule.scheduler, "scaler": self._scaler}.items():
+        scaler = self._scaler if self._needs_scaler else None
+        for role, part in {"scheduler": self._schedule.scheduler, "scaler": scaler}.items():
             lines.append(f"a {role} {type(part).__name__}" if part else f"no {role}")
         for name, buffer in buffers.items():
             if buffer.dtype not in FLOATS:
@@ -163,6 +169,7 @@ class Newcomers:
             "optimizers": self.gather_optimizers("cpu") if with_optimizer and self.sends_optimizers() else [],
             "parts": [part.state_dict() for part in self._other_parts()],
             "scheduled_steps": self._schedule.steps,
+            "own_scheduler": self._position_of_own_scheduler() or 0,
             "followed": vars(self._followed) if self._followed else None,
         }
         return pack(state)
@@ -199,6 +206,7 @@ class Newcomers:
                 part.load_state_dict(values)
         self._schedule.continue_at(state["scheduled_steps"])
         self._followed = _ScheduleSnapshot(**state["followed"]) if state["followed"] else None
+        self._position_of_sender = state["own_scheduler"]
         self._has_received = True
         self._received_rates = self._rates()
         self._rates_since_joining = {}
@@ -235,6 +243,30 @@ class Newcomers:
         """Whether this member has just joined, and tutti knows no scheduler."""
         return bool(self._received_rates) and not self._schedulers
 
+    def _position_of_own_scheduler(self) -> int | None:
+        """Returns how often the program has stepped a scheduler that tutti has not been given."""
+        if self._schedulers or not any("initial_lr" in group for group in self._groups()):  # set by each one
+            return None
+        positions = [
+            getattr(each, "last_epoch", 0)
+            for each in optimizers.instances_of(LRScheduler)
+            if not isinstance(each, ReduceLROnPlateau)
+            and any(getattr(each, "optimizer", None) is own for own in self._replica.optimizers)
+        ]
+        return max(positions, default=None)
+
+    def require_current_schedulers(self, step: int) -> None:
+        """Refuses a scheduler of the program that is behind the sender's. Call it before the first step."""
+        own = self._position_of_own_scheduler()
+        if own is not None and own < self._position_of_sender:
+            raise RuntimeError(
+                f"synchronize: this worker has joined the run at step {step}, but its scheduler is at {own} "
+                f"instead of {self._position_of_sender}, and would repeat the schedule from there. If it "
+                "counts steps, pass it to synchronize() as scheduler= on all workers, and do not step it "
+                "yourself. If it counts epochs, replace it by a LambdaLR that computes the epoch from the "
+                "step, and pass that"
+            )
+
     def check_learning_rate(self, step: int) -> None:
         """Warns if the program's own schedule has replaced the received rate. Call it before a step."""
         rates = self._rates_since_joining
@@ -250,11 +282,11 @@ class Newcomers:
             abs(first - theirs) > max(0.01 * theirs, lag * abs(last - first))
             for theirs, first, last in zip(received, rates[first_step], rates[last_step])
         )
-        if joined_at > 0 and (has_jumped or any("initial_lr" in group for group in self._groups())):
+        if joined_at > 0 and has_jumped:
             warnings.warn(
                 f"synchronize: this worker has joined the run at step {joined_at}, but the program's own "
                 f"schedule does not know that step. The learning rate of the run was {received[0]:.3g}, and "
-                f"that of this worker is now {rates[first_step][0]:.3g}. If you have a scheduler, pass it "
-                "as scheduler=; otherwise compute the learning rate from sync.step",
+                f"that of this worker is now {rates[first_step][0]:.3g}. Compute the learning rate from "
+                "sync.step, or use a scheduler and pass it as scheduler=",
                 stacklevel=1,
             )

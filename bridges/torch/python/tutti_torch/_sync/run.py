@@ -15,6 +15,7 @@ import torch
 from torch import distributed
 
 from .._backend.groups import all_gather_numbers, assign, group_of_tutti, is_dtensor, local, tutti_backend
+from .._backend.values import short_hash
 from .._model import optimizers
 from .._model.buffers import FLOATS, checksum_of
 from .._model.replica import Replica, sample_of
@@ -41,6 +42,8 @@ class Options:
     steps: int
     scheduler: torch.optim.lr_scheduler.LRScheduler | None
     scaler: torch.amp.GradScaler | None
+    scaler_of_optimizer: torch.amp.GradScaler | None  # that of Accelerate
+    scales_loss: bool
     random_seed: int
     journal: str | os.PathLike | None
     replay: str | os.PathLike | None
@@ -83,7 +86,8 @@ class Run:
         self.method = options.method
         self.codec = options.codec
         self.membership = options.membership
-        self.scaler = options.scaler
+        self.scaler = options.scaler or (options.scaler_of_optimizer if self.membership else None)
+        self.hides_loss_scale = options.scales_loss and not self.scaler
         self.schedule = optimizers.Schedule(options.scheduler, replica.optimizers)
         self.seconds = 0.0
         self.extra_exchanges = 0
@@ -95,7 +99,7 @@ class Run:
         self._waiting: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
         if self.membership:
             self._waiting = self.membership._waiting.lock
-            self.newcomers = Newcomers(replica, self.schedule, self.scaler)
+            self.newcomers = Newcomers(replica, self.schedule, self.scaler, options.scaler is not None)
             if self.parallelism.is_site:
                 self.site = Site(replica, self.membership, self.newcomers, total_count)
 
@@ -184,15 +188,13 @@ class Run:
         """Whether ranks may take different steps."""
         return not self.traits.is_lockstep or self.traits.skips_steps
 
-    def may_enable_pace(self) -> bool:
-        """Whether the method is "auto", and the program has yet to choose whether ranks may skip steps."""
-        # The stages of a pipeline would skip different steps.
-        return self.traits.may_enable_pace and not self.parallelism.may_have_stages()
+    @property
+    def continues_loaders(self) -> bool:
+        """Whether batches() goes on where this rank has stopped.
 
-    def enable_pace(self) -> None:
-        """All ranks call it at the same step, while no request is open."""
-        self.own_engine.enable_pace()
-        self.follow_method()
+        Plain "auto" does so too, so that a run keeps its order of batches if it is resumed with `pace=on`.
+        """
+        return self.steps_differ or self.traits.may_enable_pace
 
     @property
     def rail(self) -> distributed.ProcessGroup:
@@ -289,6 +291,19 @@ class Run:
     def share_integer_buffers(self) -> None:
         self.copy_from(0, self.replica.integer_buffers())
 
+    def share_optimizers(self) -> None:
+        """Copies those tensors of replica 0's optimizers whose samples differ, if all replicas have them."""
+        found = [
+            values
+            for optimizer in self.replica.optimizers
+            for parameter in optimizers.parameters_of(optimizer)
+            for _, values in sorted(optimizer.state.get(parameter, {}).items())
+            if torch.is_tensor(values) and not values.is_sparse
+        ]
+        shapes = int(short_hash([tuple(each.shape) for each in found]), 16)
+        if len({number for [number] in self.gather_from_rail([shapes])}) == 1:
+            self._copy_those_that_differ(found)
+
     def share_other_parameters(self) -> None:
         """Copies frozen parameters of types that the engine lacks, if their samples differ."""
         found = [
@@ -296,6 +311,9 @@ class Run:
             for name, each in self.parallelism.module.named_parameters()
             if each.dtype not in FLOATS and name not in self.parallelism.ignored
         ]
+        self._copy_those_that_differ(found)
+
+    def _copy_those_that_differ(self, found: Sequence[torch.Tensor]) -> None:
         if found:
             rows = self.gather_from_rail([checksum_of(sample_of(each, 1024)) for each in found])
             self.copy_from(0, [each for each, *sums in zip(found, *rows) if len(set(sums)) > 1])

@@ -39,7 +39,7 @@ from .._backend.groups import (
     whole,
 )
 from .._backend.values import broadcast_value, short_hash
-from .._model.replica import Replica, flat
+from .._model.replica import Replica, flat, gradient_dtype
 from ..membership import Generation, Membership
 from .newcomers import Newcomers
 from .statistics import Statistics
@@ -73,6 +73,7 @@ class _Call(enum.IntEnum):
     RESTORE = enum.auto()
     BACKWARD = enum.auto()
     BATCHES = enum.auto()
+    AVERAGE = enum.auto()
 
 
 class _Action(enum.IntEnum):
@@ -94,8 +95,11 @@ class Request:
     rate_factor: float = 0.0
 
     @classmethod
-    def copy_of(cls, source: engine.Request) -> "Request":
+    def copy_of(cls, source: "engine.Request | Request") -> "Request":
         return cls(source.wants_gradient, source.shares_gradient, source.step, source.rate_factor)
+
+
+_EngineCall = Callable[[], engine.Request | Request | None]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -104,6 +108,8 @@ class _Result:
 
     has_request: bool = False
     is_stopped: bool = False
+    is_late: bool = False
+    has_totals: bool = False  # if so, they follow in a broadcast of their own
     request: Request = Request()
     step: int = 0
     generation: Generation = Generation()
@@ -229,6 +235,10 @@ class Site:
     def is_stopped(self) -> bool:
         return self._result.is_stopped
 
+    def is_late(self) -> bool:
+        """Valid after average_in_replica()."""
+        return self._result.is_late
+
     def request_stop(self) -> None:
         self._wants_stop = True
 
@@ -249,12 +259,6 @@ class Site:
     def save(self, gathers_codec: bool, /) -> dict[str, torch.Tensor | int | float | str]:
         return self._engine.save(gathers_codec) if self.is_leader else {}
 
-    def use_averaged_model(self) -> None:
-        """Does nothing: in an elastic run, each member evaluates its own replica."""
-
-    def use_own_model(self) -> None:
-        pass
-
     # ---- Calls, which all ranks make
 
     def next(self, until: int, /) -> Request | None:
@@ -262,6 +266,13 @@ class Site:
 
     def next_without_data(self, until: int, /) -> Request | None:
         return self._call(_Call.NEXT_WITHOUT_DATA, lambda: self._engine.next_without_data(until))
+
+    def average_in_replica(self) -> None:
+        def average() -> Request:
+            self._engine.average_in_replica()
+            return self._result.request
+
+        self._call(_Call.AVERAGE, average)
 
     def finish(self) -> None:
         self._call(_Call.FINISH, lambda: self._engine.finish())
@@ -303,7 +314,10 @@ class Site:
         kinds = torch.tensor(own, dtype=torch.uint8, device=parameters[0].device)
         distributed.all_reduce(kinds, distributed.ReduceOp.MAX)
         used = {each: kind for each, kind in zip(parameters, kinds.tolist()) if kind != _GradientKind.ABSENT}
-        gradients = [torch.zeros_like(each) if each.grad is None else each.grad.to_dense() for each in used]
+        gradients = [
+            torch.zeros_like(each, dtype=gradient_dtype(each)) if each.grad is None else each.grad.to_dense()
+            for each in used
+        ]
         ranks = distributed.get_world_size()
         works = [distributed.all_reduce(flat(each.div_(ranks)), async_op=True) for each in gradients]
         for (parameter, kind), gradient, work in zip(used.items(), gradients, works):
@@ -333,10 +347,10 @@ class Site:
                 )
         return numbers
 
-    def _call(self, call: _Call, on_leader: Callable[[], engine.Request | None]) -> Request | None:
+    def _call(self, call: _Call, on_leader: _EngineCall) -> Request | None:
         try:
             self._enter(call)
-            error = self._lead(on_leader) if self.is_leader else self._serve()
+            error = self._lead(call, on_leader) if self.is_leader else self._serve()
         except BaseException:
             if self.is_leader:
                 self._membership.close()  # so the other sites do not wait for its answer
@@ -373,7 +387,7 @@ class Site:
         message = torch.tensor(list(_to_numbers(command)), dtype=torch.float64, device="cpu")
         distributed.broadcast(message, 0, self._commands)
 
-    def _lead(self, call_engine: Callable[[], engine.Request | None]) -> BaseException | None:
+    def _lead(self, call: _Call, call_engine: _EngineCall) -> BaseException | None:
         """Calls the engine, and shares the result. Returns the engine's error, if any."""
         try:
             request = call_engine()
@@ -385,7 +399,11 @@ class Site:
             return error
         self._flush()
         statistics = self._engine.statistics()
+        is_late = call is _Call.AVERAGE and self._engine.is_late()
+        has_update = request is not None and request.shares_gradient and not request.wants_gradient
         result = _Result(
+            is_late=is_late,
+            has_totals=has_update or (call is _Call.AVERAGE and not is_late),
             has_request=request is not None,
             is_stopped=self._engine.is_stopped(),
             request=Request.copy_of(request) if request else Request(),
@@ -568,7 +586,7 @@ class Site:
         self._result = result
         if result.has_new_plan:
             self.plan = broadcast_value(self.plan, 0, self._group)
-        if result.request.shares_gradient and not result.request.wants_gradient:
+        if result.has_totals:
             if self.is_leader:
                 self._totals.copy_(torch.tensor(self._engine.read_totals(), device="cpu"))
             self._broadcast(self._totals)

@@ -16,14 +16,16 @@ as a whole, whatever its size, and so can load an optimizer state that does not 
 keys that it is shown, so a run that has not begun has all keys too, with empty tuples.
 
 A run resumes *exactly* if every rank has its part, from the same layout, setting and step. Otherwise all
-replicas go on from replica 0, as the program has loaded it, and from the outer optimizer.
+replicas go on from replica 0, as the program has loaded it, and from the outer optimizer. The engine then
+takes over what a codec has not sent yet, from the parts of the saved replicas; see hand_over.hpp.
 
 A site is a single replica, so the program's own checkpoint has its weights. Only its leader has "run" and
-"outer optimizer", as whole tensors. If steps differ, all its ranks have "loader positions".
+"outer optimizer", as whole tensors. If batches() continues loaders, all its ranks have "loader positions".
 """
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import mmap
 import sys
@@ -43,6 +45,7 @@ from .._stored_format import NewerFormatError
 from .._torch_private import map_tensors
 from . import distributed_checkpoint
 from .epochs import Positions
+from .hand_over import HandOver, has_replicas
 from .run import Run
 from .shards import SavedShards, shard_key
 from .state_format import Header, OuterArray, StateDict, upgraded
@@ -141,21 +144,30 @@ def _describe_placement(placement: Any) -> str:
     return f"Shard(dim={placement.dim})"
 
 
-def _describe_sharding(tensor: torch.Tensor) -> tuple[str, tuple[int, ...]]:
+def _describe_sharding(tensor: torch.Tensor, run: Run, replicas: int | None) -> tuple[str, tuple[int, ...]]:
     """States have a hash of the result, so it must not change with the release of tutti or of PyTorch."""
     if not is_dtensor(tensor):
         return "", ()
     placements = ", ".join(map(_describe_placement, tensor.placements))
-    return f"({placements}{',' if len(tensor.placements) == 1 else ''})", tuple(tensor.device_mesh.shape)
+    shape = list(tensor.device_mesh.shape)
+    for dimension, group in enumerate(tensor.device_mesh.get_all_groups() if replicas else ()):
+        if replicas and run.parallelism.crosses(group):
+            shape[dimension] = shape[dimension] // run.rail.size() * replicas
+    return f"({placements}{',' if len(tensor.placements) == 1 else ''})", tuple(shape)
 
 
-def _layout_of(run: Run) -> str:
-    """Returns a text that is equal for jobs whose ranks hold and exchange the same values."""
+def _layout_of(run: Run, replicas: int | None = None) -> str:
+    """Returns a text that is equal for jobs whose ranks hold and exchange the same values.
+
+    With `replicas`, it describes a job like this one that has so many replicas.
+    """
     inside = run.parallelism.inside
     ranks = inside.size() if inside else 1
-    replicas = "an elastic run" if run.membership else f"{run.rail.size()} replicas of {ranks} ranks"
-    sharding = [(name, *_describe_sharding(each)) for name, each in run.replica.trained.items()]
-    return f"{replicas} ({short_hash([sharding, run.replica.treatment])})"
+    job = "an elastic run" if run.membership else f"{replicas or run.rail.size()} replicas of {ranks} ranks"
+    sharding = [
+        (name, *_describe_sharding(each, run, replicas)) for name, each in run.replica.trained.items()
+    ]
+    return f"{job} ({short_hash([sharding, run.replica.treatment])})"
 
 
 class State:
@@ -183,6 +195,7 @@ class State:
         shapes = sorted((name, tuple(each.shape)) for name, each in run.replica.trained.items())
         setting = run.continue_setting("").setting
         self._header = Header(model=short_hash(shapes), layout=_layout_of(run), setting=setting)
+        self._hand_over = HandOver(run, self._rank_key, self._shard_key, functools.partial(_layout_of, run))
 
     def at_step(self, step: int) -> StateDict:
         """Returns a state that has nothing but a step."""
@@ -254,7 +267,7 @@ class State:
             state.pop(self._replica_key, None)
         if self._is_follower:
             state = {key: state[key] for key in ("step", "scheduler")}
-        if self._run.site and (self._run.steps_differ or not has_method_state):
+        if self._run.site and (self._run.continues_loaders or not has_method_state):
             state["loader positions"] = (self.positions.save(),)
         return state
 
@@ -514,13 +527,16 @@ class State:
             self._start_exactly(arrays, has_computed)
         else:
             self._replica.write(self._loaded_averaged_model)
-            self._start_from_first_replica(step, arrays if has_outer_state else {}, is_one_state)
+            unsent = self._hand_over.entries(self.pending) if has_outer_state else {}
+            self._start_from_first_replica(step, (arrays if has_outer_state else {}) | unsent, is_one_state)
+            if has_state and not self._run.traits.is_local_sgd:  # replicas of local SGD may have saved them
+                self._run.share_optimizers()
             if not has_state:
                 self._warn_of_missing_state(step)
             elif not has_outer_state:
                 self._warn_of_unusable_state(step, is_one_state)
             else:
-                self._log_inexact_start(step)
+                self._log_inexact_start(step, has_mean=has_replicas(unsent))
 
     def _restore(self, entries: _Entries, stored_setting: str) -> None:
         run = self._run
@@ -635,7 +651,7 @@ class State:
             stacklevel=1,
         )
 
-    def _log_inexact_start(self, step: int) -> None:
+    def _log_inexact_start(self, step: int, has_mean: bool) -> None:
         if step == 0 or self._run.traits.is_bulk_synchronous or self._run.site:
             return
         saved = Header.of(self.pending)
@@ -645,4 +661,5 @@ class State:
             reason = f"the state is of {saved.layout}, but this is {self._header.layout}"
         else:
             reason = f"the state is of {saved.setting!r}, but this is {self._header.setting!r}"
-        self._log_once(f"all replicas go on at step {step} from the model of replica 0, since {reason}")
+        model = "their mean" if has_mean else "the model of replica 0"
+        self._log_once(f"all replicas go on at step {step} from {model}, since {reason}")

@@ -37,6 +37,14 @@ class Header:
     def to_json(self) -> str:
         return json.dumps(_FORMAT.stamp() | dataclasses.asdict(self))
 
+    def replicas(self) -> int:
+        """Returns the number of replicas, or 0 for an elastic run."""
+        number = self.layout.partition(" ")[0]
+        return int(number) if number.isdigit() else 0
+
+    def has_codec(self) -> bool:
+        return bool(engine.split_setting(self.plan or self.setting)[1])
+
     @classmethod
     def of(cls, state: StateDict) -> "Header":
         """Ignores unknown fields, and gives missing ones their defaults."""

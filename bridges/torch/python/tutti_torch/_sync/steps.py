@@ -9,6 +9,10 @@ the following one. A normal step goes like this:
 3. The optimizer's post-hook calls end_step(), which gets the next request for a gradient. With local SGD, the
    engine merges and starts its exchanges in that call, also delayed ones.
 
+In an elastic run, and within a node or site, backward calls average_pass() instead, which leaves the request
+open. exchange_gradient() then follows in the optimizer's pre-hook. So only optimizer.step() can change the
+workers and the model, and it drops the step if a failure has interrupted a pass.
+
 advance() takes any further optimizer steps itself, as on a rank without data. Each call that completes a
 request may wait for other ranks, and may change the model.
 """
@@ -22,6 +26,8 @@ import torch
 from torch.optim import Optimizer
 
 from .. import engine
+from .._backend.groups import local
+from .._model.buffers import checksum_of
 from . import site
 from .checks import Checks, explaining_timeouts
 from .epochs import Epoch
@@ -38,7 +44,7 @@ class Phase(enum.Enum):
         NOT_STARTED, IDLE     start()                       IDLE
         IDLE                  advance(), open_request()     COMPUTING
         COMPUTING             exchange_gradient()           UPDATING or DROPPED
-        COMPUTING             abandon_exchange()            UPDATING, unless the replica is a node or site
+        COMPUTING             abandon_exchange()            UPDATING, unless `averages_in_passes`
         COMPUTING             drop_step()                   DROPPED
         UPDATING, DROPPED     end_step()                    COMPUTING, or IDLE at the end of batches()
         UPDATING              complete_update()             likewise
@@ -95,14 +101,15 @@ class Steps:
         self.stepped: set[Optimizer] = set()  # the optimizers that have taken the current step
         self.takes_own_step = False  # whether this class is calling the optimizers, instead of the program
         self.is_stopped = False  # whether the request of any rank to stop has arrived
-        # Whether backward has averaged the current gradient over all ranks of this node or site
-        self.is_averaged_in_replica = False
+        self.is_averaged = False  # whether average_pass() has given all ranks the current gradient
         self.has_seen_idle_rank = False  # in an exchange of gradients since the last synchronization point
         self._wants_stop = False  # until the engine has been told
         self._until = FOREVER  # the step at which the engine stops making requests
         self._is_in_batches = False
         self._joined_at: int | None = None  # the step of an elastic run, until the first step or epoch
         self._has_submitted = False
+        self._contributors_of_pass = 0  # the last one for the open request, in an elastic run
+        self._has_run_backward = False  # for the gradient that this rank has submitted last
         self._steps_without_data = 0  # since the last synchronization point
         self._drops = 0  # as last seen in the engine's statistics
         self._exchanges = 0  # likewise
@@ -119,6 +126,16 @@ class Steps:
     def replica_ranks(self) -> int:
         """Above 1 in a local step that the ranks of a node or site take together."""
         return self.request.replica_ranks if isinstance(self.request, engine.Request) else 1
+
+    @property
+    def averages_in_passes(self) -> bool:
+        """Whether backward calls average_pass() for a shared gradient, instead of exchange_gradient()."""
+        return self.replica_ranks > 1 or self._run.membership is not None
+
+    @property
+    def _has_all_contributed(self) -> bool:
+        ranks = self._run.membership.size if self._run.membership else self.replica_ranks
+        return self._gradients.contributors == ranks
 
     @property
     def shares_between_replicas(self) -> bool:
@@ -231,41 +248,69 @@ class Steps:
 
     def exchange_gradient(self) -> None:
         """Completes the request for a gradient. If the step shares it, the parameters get the average."""
-        is_averaged = self.is_averaged_in_replica
+        self._has_run_backward = self._replica.has_gradient()
+        is_late = self._run.membership and self.shares_gradient and not self._has_run_backward
+        is_averaged = self.is_averaged and not is_late
         if self.shares_gradient and not is_averaged:
             self._gradients.write_all()
+        if is_late:  # the other workers will send their gradient again when they have clipped it
+            self._complete_pass()
         if not self._submit_gradient():
             return
         if self.is_synchronous:
             self._gradients.require_same_passes()
-        # Other ranks of the node may have made further passes.
-        if not is_averaged or self._gradients.contributors < self.replica_ranks:
+        if not is_averaged or not self._has_all_contributed:  # other ranks may have made further passes
             self._gradients.read()
 
     def abandon_exchange(self) -> None:
         """Completes the exchange of a backward pass that has failed, and ignores the result."""
         self._gradients.write_all(is_zero=True)
-        if self.replica_ranks > 1:
-            self._run.timed(self._run.own_engine.average_in_replica)
+        if self.averages_in_passes:
+            self._complete_pass()
         else:
             self._submit_gradient()
 
-    def average_in_replica(self) -> None:
-        """Gives the parameters the mean gradient of this node or site, and leaves the request open.
+    def _complete_pass(self) -> bool:
+        """Returns false if a failure has interrupted this step of an elastic run."""
+        run = self._run
+        try:
+            with explaining_timeouts():
+                run.timed(run.engine.average_in_replica)
+        except BaseException:
+            self._forget_request_of_member()
+            raise
+        self._gradients.note_exchanged()
+        return not (run.membership and run.engine.is_late())
 
-        If a rank is without data, the gradient is sent again in optimizer.step(). That rank needs the
-        gradient after the program has unscaled and clipped it.
+    def average_pass(self) -> None:
+        """Gives the parameters the mean gradient, and leaves the request open.
+
+        If a rank is without data, or a worker has left out backward, the gradient is sent again in
+        optimizer.step(). That rank needs the gradient after the program has unscaled and clipped it.
         """
-        self._gradients.write_all()
-        with explaining_timeouts():
-            self._run.timed(self._run.own_engine.average_in_replica)
+        self._gradients.write_all(is_scaled=True)
+        is_complete = self._complete_pass()
         self._checks.after_exchange_of_gradients()
-        self._gradients.read_totals()
-        self._gradients.read()
-        self.is_averaged_in_replica = self._gradients.contributors == self.replica_ranks
+        if is_complete:
+            self._gradients.read_totals()
+            if self._run.membership:
+                self._require_same_workers_in_passes()
+            self._gradients.read(is_scaled=True)
+            has_late_worker = self._run.membership and self._gradients.may_lack_backward
+            self.is_averaged = self._has_all_contributed and not has_late_worker
+
+    def _require_same_workers_in_passes(self) -> None:
+        """A worker that has gone on to optimizer.step() has no share in the further passes of the others."""
+        if self._gradients.contributors < self._contributors_of_pass:
+            raise RuntimeError(
+                f"synchronize: in step {self._run.step() + 1}, this worker has made more backward passes "
+                "than another one. As with DDP, run any pass that not all workers make under "
+                "model.no_sync(), and skip optimizer.step() on all workers or on none"
+            )
+        self._contributors_of_pass = self._gradients.contributors
 
     def note_new_gradient(self) -> None:
-        self.is_averaged_in_replica = False
+        self.is_averaged = False
 
     def prepare_update(self, has_contributed: bool) -> None:
         """Call it just before an optimizer step."""
@@ -344,6 +389,7 @@ class Steps:
     def _advance(self, has_data: bool) -> None:
         if self.phase is Phase.UPDATING:
             self._agree_on_update(has_stepped=bool(self.stepped))
+            self._repair_steps_without_backward(has_stepped=bool(self.stepped))
         self.stepped.clear()
         while True:
             self._next(has_data)
@@ -353,8 +399,10 @@ class Steps:
             if self.phase is not Phase.UPDATING:
                 return
             self._gradients.read_totals()
-            if self._agree_on_update(has_stepped=False):
+            self._has_run_backward = False
+            if has_stepped := self._agree_on_update(has_stepped=False):
                 self._step_with_averaged_gradient()
+            self._repair_steps_without_backward(has_stepped, has_data=False)
             if not has_data:
                 self._steps_without_data += 1
 
@@ -371,6 +419,24 @@ class Steps:
         steps, extra_exchanges = zip(*run.gather_from_rail([has_stepped, run.extra_exchanges]))
         run.adopt_extra_exchanges(max(extra_exchanges))
         return any(steps)
+
+    def _repair_steps_without_backward(self, has_stepped: bool, has_data: bool = True) -> None:
+        """A rank that calls step() without backward gets the averaged gradient only in that call.
+
+        If the program has changed that gradient on the other ranks, as by clipping it, this rank takes over
+        the result of their step.
+        """
+        run = self._run
+        if not self.is_synchronous or not self._gradients.may_lack_backward:
+            return
+        is_late = has_data and not self._has_run_backward
+        steps, passes, late = zip(*run.gather_from_rail([has_stepped, self._has_run_backward, is_late]))
+        if not (all(steps) and any(passes) and any(late) and run.own_engine.are_replicas_identical()):
+            return
+        rows = run.gather_from_rail([checksum_of(local(each)) for each in self._updated_tensors()])
+        if any(each != rows[0] for each in rows):
+            self._checks.stop_comparing_drift()
+            run.copy_from(passes.index(True), self._updated_tensors())
 
     def _next(self, has_data: bool) -> None:
         """Gets the next request. A new generation of an elastic run may then be several steps ahead."""
@@ -396,16 +462,22 @@ class Steps:
             if ends_loop or self._run.step() >= self._until or self._run.engine.is_stopped():
                 return
 
-    def _call_engine(self, has_data: bool) -> None:
-        run = self._run
-        if run.membership:  # if the call raises an error, the process is in no generation
+    def _forget_request_of_member(self) -> None:
+        """If a call of the engine raises an error, the process is in no generation."""
+        if self._run.membership:
             self.request = None
             self.phase = Phase.JOINING
+            self._gradients.note_exchanged()
+
+    def _call_engine(self, has_data: bool) -> None:
+        run = self._run
+        self._forget_request_of_member()
         if self._wants_stop:
             self._wants_stop = False
             run.engine.request_stop()
         until = min(min(self._until, self.epoch.pause) + run.extra_exchanges, FOREVER)
-        self.is_averaged_in_replica = False
+        self.is_averaged = False
+        self._contributors_of_pass = 0
         get_request = run.engine.next if has_data else run.engine.next_without_data
         with explaining_timeouts():
             self.request = run.change_model(get_request, until)
@@ -477,6 +549,10 @@ class Steps:
         self._compare_arrivals(point)
 
     def _stop_member_at(self, point: SyncPoint) -> None:
+        if self._gradients.is_in_transit:  # an exception, such as that of Ctrl-C, has ended a backward pass
+            if point in (SyncPoint.STATE, SyncPoint.AVERAGED_MODEL):  # neither may wait for other workers
+                return
+            self.abandon_exchange()
         if point is SyncPoint.FINISH:
             if not self._run.engine.is_stopped():  # directly after a stop, not even a newcomer may go on
                 self._advance_until(FOREVER, has_data=False)
@@ -509,17 +585,18 @@ class Steps:
             if run.traits.is_lockstep:
                 self._copy_scaler(source)
                 if run.own_engine.are_replicas_identical():
-                    self._repair_idle_replicas(source)
+                    # A program may clip gradients or clamp weights, which a rank without data has not done.
+                    run.copy_from(source, self._updated_tensors())
 
-    def _repair_idle_replicas(self, source: int) -> None:
-        """A program may clip gradients or clamp weights, which a rank without data has not done."""
+    def _updated_tensors(self) -> list[torch.Tensor]:
+        """Returns the trained parameters and their optimizer state."""
         replica = self._replica
         states = [
             values
             for each in replica.parameters
             for values in replica.optimizer_of[each].state.get(each, {}).values()
         ]
-        self._run.copy_from(source, [*replica.parameters, *filter(torch.is_tensor, states)])
+        return [*replica.parameters, *filter(torch.is_tensor, states)]
 
     def _copy_scaler(self, source: int) -> None:
         """A rank without data has not updated its loss scale, but needs the same one as the others."""

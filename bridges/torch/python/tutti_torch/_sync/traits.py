@@ -15,6 +15,7 @@ class Traits:
     is_bulk_synchronous: bool = False
     averages_parameters: bool = False
     has_outer_momentum: bool = False
+    amplifies_jumps: bool = False
     has_phases: bool = False
     is_lockstep: bool = False
     skips_steps: bool = False

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import inspect
+import itertools
 import json
 import os
 import pathlib
@@ -95,10 +96,19 @@ def _saving_last_file_of_rank(trainer: Any) -> Iterator[None]:
 
 
 def _load_state(checkpoint: str) -> StateDict | None:
-    """A rank that the saved job did not have takes the step and the outer optimizer from rank 0's file."""
+    """A rank that the saved job did not have takes the step and the outer optimizer from rank 0's file.
+
+    If that job had more ranks, the present ones share the further files, for the residuals of a codec.
+    """
     own = _state_file(checkpoint)
     if os.path.exists(own):
-        return torch.load(own, map_location="cpu")
+        state = torch.load(own, map_location="cpu")
+        if distributed.is_initialized():
+            ranks = itertools.count(distributed.get_rank(), distributed.get_world_size())
+            files = (_state_file(checkpoint, rank) for rank in itertools.islice(ranks, 1, None))
+            for file in itertools.takewhile(os.path.exists, files):
+                state = torch.load(file, map_location="cpu", mmap=True) | state
+        return state
     first = _state_file(checkpoint, rank=0)
     if not os.path.exists(first):
         return None
