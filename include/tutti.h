@@ -649,7 +649,7 @@ typedef struct {
   const char* plan;     ///< what the method "auto" now runs, or ""; valid until the next call for statistics
   uint64_t exchanges_due;      ///< the number of exchanges that the method has scheduled
   uint64_t exchanges_dropped;  ///< the number of exchanges that were interrupted or discarded
-  double shortfall;            ///< the mean factor by which a short run scales Adam's learning rate
+  double shortfall;            ///< the mean factor by which scale-rate=on scales Adam's learning rate
 } tutti_sync_statistics_t;
 
 #define TUTTI_SYNC_STATISTICS_INIT \

@@ -87,7 +87,7 @@ struct CallArguments {
 
 namespace collectives {
 class CommunicatorState;
-class AsyncOperation;
+class Awaitable;
 }  // namespace collectives
 
 /// Handle to a nonblocking operation, like MPI_Request. Do not read, write or free the operation's buffers
@@ -120,10 +120,10 @@ class TUTTI_API Work {
   bool test();
 
   /// Internal to tutti.
-  explicit Work(std::shared_ptr<collectives::AsyncOperation> pending) noexcept;
+  explicit Work(std::shared_ptr<collectives::Awaitable> pending) noexcept;
 
  private:
-  std::shared_ptr<collectives::AsyncOperation> pending_;
+  std::shared_ptr<collectives::Awaitable> pending_;
   int exceptions_;  ///< std::uncaught_exceptions() when this object was constructed
 };
 
@@ -465,7 +465,8 @@ class TUTTI_API Communicator {
   /// not send it again. The communicator's destructor waits for such messages, up to its timeout.
   template <class Data = ConstView>
   void send(const Data& data, Rank to, std::uint32_t tag = 0, std::optional<double> timeout = {}) {
-    send_async(data, to, tag, timeout).wait();
+    View none;
+    send_bytes(detail::operands<detail::copies, const Data&, View>(data, none).in, to, tag, timeout, true);
   }
 
   /// The nonblocking send. The data is sent or copied before it returns, and is delivered even if the handle
@@ -474,27 +475,29 @@ class TUTTI_API Communicator {
   [[nodiscard]] Work send_async(const Data& data, Rank to, std::uint32_t tag = 0,
                                 std::optional<double> timeout = {}) {
     View none;
-    return start_send(detail::operands<detail::copies, const Data&, View>(data, none).in, to, tag, timeout);
+    return send_bytes(detail::operands<detail::copies, const Data&, View>(data, none).in, to, tag, timeout,
+                      false);
   }
 
   /// Receives the next message with this tag, like MPI_Recv. An empty `from` matches any sender. Throws the
   /// same errors as send(), and MismatchError if the message and `data` differ in byte size; see
   /// ReceiveOptions::count. As in MPI, the sender's and receiver's element types are not compared.
   ///
-  /// After an error, `data` is unchanged. If a receive times out, the next receive gets its message.
+  /// After a MismatchError, `data` is unchanged. After any other error it may hold a part of the message. If
+  /// a receive times out, the next receive gets its whole message.
   template <class Data = View>
   void receive(Data&& data, std::optional<Rank> from = {}, std::uint32_t tag = 0,
                const ReceiveOptions& options = {}) {
-    receive_async(std::forward<Data>(data), from, tag, options).wait();
+    receive_bytes(detail::in_place<detail::copies, Data>(data), from, tag, options, true);
   }
 
   /// The nonblocking receive. Releasing the handle before wait() or test() has reported completion cancels
   /// it: the message goes to the next receive, even if it has already arrived, and the contents of `data` are
-  /// unspecified.
+  /// unspecified. The message is then copied out of `data`, so do not change or free that before the handle.
   template <class Data = View>
   [[nodiscard]] Work receive_async(Data&& data, std::optional<Rank> from = {}, std::uint32_t tag = 0,
                                    const ReceiveOptions& options = {}) {
-    return start_receive(detail::in_place<detail::copies, Data>(data), from, tag, options);
+    return receive_bytes(detail::in_place<detail::copies, Data>(data), from, tag, options, false);
   }
 
  private:
@@ -505,9 +508,9 @@ class TUTTI_API Communicator {
            const CallOptions& options);
   Work start(const detail::CallArguments& arguments, const detail::Operands& buffers,
              const CallOptions& options);
-  Work start_send(ConstView data, Rank to, std::uint32_t tag, std::optional<double> timeout);
-  Work start_receive(const detail::Operands& buffers, std::optional<Rank> from, std::uint32_t tag,
-                     const ReceiveOptions& options);
+  Work send_bytes(ConstView data, Rank to, std::uint32_t tag, std::optional<double> timeout, bool blocks);
+  Work receive_bytes(const detail::Operands& buffers, std::optional<Rank> from, std::uint32_t tag,
+                     const ReceiveOptions& options, bool blocks);
   std::shared_ptr<std::byte> allocate_bytes(std::size_t count, std::size_t size);
 
   std::shared_ptr<collectives::CommunicatorState> state_;

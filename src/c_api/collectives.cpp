@@ -92,17 +92,25 @@ std::optional<double> timeout_of(const tutti_message_t& options) {
 }
 
 Work post_send(const void* data, std::size_t count, tutti_dtype_t type, Rank to, std::uint32_t tag,
-               tutti_comm_t comm, const tutti_message_t* options) {
-  return communicator_of(comm)->send_async({data, count, element_type(type)}, to, tag,
-                                           timeout_of(read_struct(options, "options")));
+               tutti_comm_t comm, const tutti_message_t* options, bool blocks) {
+  const auto group = communicator_of(comm);
+  const ConstView view(data, count, element_type(type));
+  const std::optional<double> timeout = timeout_of(read_struct(options, "options"));
+  if (!blocks) return group->send_async(view, to, tag, timeout);
+  group->send(view, to, tag, timeout);
+  return {};
 }
 
 Work post_receive(void* data, std::size_t count, tutti_dtype_t type, Rank from, std::uint32_t tag,
-                  tutti_comm_t comm, const tutti_message_t* options) {
+                  tutti_comm_t comm, const tutti_message_t* options, bool blocks) {
   const tutti_message_t given = read_struct(options, "options");
-  return communicator_of(comm)->receive_async({data, count, element_type(type)},
-                                              from == TUTTI_ANY_SOURCE ? std::nullopt : std::optional(from),
-                                              tag, {given.source, given.count, timeout_of(given)});
+  const auto group = communicator_of(comm);
+  const View view(data, count, element_type(type));
+  const std::optional<Rank> sender = from == TUTTI_ANY_SOURCE ? std::nullopt : std::optional(from);
+  const ReceiveOptions converted{given.source, given.count, timeout_of(given)};
+  if (!blocks) return group->receive_async(view, sender, tag, converted);
+  group->receive(view, sender, tag, converted);
+  return {};
 }
 
 void wait_and_free(tutti_work_t& work) {
@@ -335,22 +343,23 @@ tutti_result_t tutti_ibarrier(tutti_comm_t comm, tutti_work_t* work) {
 
 tutti_result_t tutti_send(const void* data, size_t count, tutti_dtype_t type, int32_t to, uint32_t tag,
                           tutti_comm_t comm, const tutti_message_t* options) {
-  return guard(__func__, [&] { post_send(data, count, type, to, tag, comm, options).wait(); });
+  return guard(__func__, [&] { post_send(data, count, type, to, tag, comm, options, true); });
 }
 
 tutti_result_t tutti_isend(const void* data, size_t count, tutti_dtype_t type, int32_t to, uint32_t tag,
                            tutti_comm_t comm, const tutti_message_t* options, tutti_work_t* work) {
-  return start(__func__, work, [&] { return post_send(data, count, type, to, tag, comm, options); });
+  return start(__func__, work, [&] { return post_send(data, count, type, to, tag, comm, options, false); });
 }
 
 tutti_result_t tutti_recv(void* data, size_t count, tutti_dtype_t type, int32_t from, uint32_t tag,
                           tutti_comm_t comm, const tutti_message_t* options) {
-  return guard(__func__, [&] { post_receive(data, count, type, from, tag, comm, options).wait(); });
+  return guard(__func__, [&] { post_receive(data, count, type, from, tag, comm, options, true); });
 }
 
 tutti_result_t tutti_irecv(void* data, size_t count, tutti_dtype_t type, int32_t from, uint32_t tag,
                            tutti_comm_t comm, const tutti_message_t* options, tutti_work_t* work) {
-  return start(__func__, work, [&] { return post_receive(data, count, type, from, tag, comm, options); });
+  return start(__func__, work,
+               [&] { return post_receive(data, count, type, from, tag, comm, options, false); });
 }
 
 tutti_result_t tutti_wait(tutti_work_t* work) {

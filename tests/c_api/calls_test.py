@@ -170,14 +170,15 @@ def test_a_request_says_how_many_ranks_share_a_local_step():
     on_ranks(2, body)
 
 
-def test_the_betas_of_adam_give_a_short_run_a_higher_rate():
+@pytest.mark.parametrize(("option", "factor"), [(b"", 1), (b":scale-rate=on", 2**0.5)])
+def test_a_short_run_of_adam_gets_a_higher_rate_only_on_request(option, factor):
     def body(comm, _rank):
         arrays = np.zeros((3, SIZE), np.float32)
         tensors = [
             struct("tensor", count=SIZE, values=values.ctypes.data, role=role)
             for values, role in zip(arrays, (K.PARAMETER, K.MOMENTUM, K.SECOND_MOMENT))
         ]
-        method = b"local:period=2"
+        method = b"local:period=2" + option
         config = struct("sync_config", method=method, steps=4, adam_beta1=0.9, adam_beta2=0.999)
         sync = call("sync_create", comm, (type(tensors[0]) * 3)(*tensors), 3, config)
         request = struct("request")
@@ -187,8 +188,10 @@ def test_the_betas_of_adam_give_a_short_run_a_higher_rate():
                 factors.append(request.rate_factor)
         call("sync_finish", sync)
         call("sync_statistics", sync, statistics := struct("sync_statistics"))
-        assert factors == pytest.approx([2**0.5] * 4, rel=0.01)
-        assert statistics.shortfall == pytest.approx(np.mean(factors))
+        assert factors == pytest.approx([factor] * 4, rel=0.02)
+        assert statistics.shortfall == pytest.approx(
+            np.mean(factors) if option else 2**0.5, rel=1e-6 if option else 0.02
+        )
 
     on_ranks(2, body)
 

@@ -104,12 +104,17 @@ CASES = [
     ),
     # The momentum of a codec suits gradients, but not the updates of local SGD.
     *(
-        case(2, f"train --steps 20 --output-dir run --sync {method} --codec dgc", MOMENTUM, env=WARNINGS)
+        case(
+            2,
+            f"train --steps 20 --output-dir run --sync {method} --codec dgc:momentum=0.9",
+            MOMENTUM,
+            env=WARNINGS,
+        )
         for method in ("local", "diloco", "local:warmup=5")
     ),
     *(
         case(2, f"train --steps 20 --output-dir run {options}", never=[MOMENTUM], env=WARNINGS)
-        for options in ("--codec dgc", "--sync local --codec dgc:momentum=0", "--sync local --codec topk")
+        for options in ("--codec dgc", "--sync local --codec dgc", "--sync local --codec topk")
     ),
     case(3, "bench -b 64 -e 64 -n 1 -d u8 -o bit_xor", RIGHT),
     case(2, "explain --bytes 64 --type u8 --op bit_or", "^selected ", mpi=True),

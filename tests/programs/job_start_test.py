@@ -146,8 +146,8 @@ def test_the_ports_that_tutti_picks_may_be_taken_by_anything():
     with contextlib.ExitStack() as stack:
         # This server accepts, but never answers.
         stack.enter_context(socket.create_server(("127.0.0.1", next_port_of_job())))
-        # Two other jobs of the same size wait for their rank 1 at the next ports. One of them has a secret.
-        for variables in ({}, {"TUTTI_SECRET_FILE": "secret"}):
+        # Other jobs wait for their rank 1 at the next ports, with the same secret, another one and none.
+        for variables in ({}, {"TUTTI_SECRET_FILE": "secret"}, {"TUTTI_SECRET_FILE": "off"}):
             port = next_port_of_job()
             address = {"RANK": 0, "WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
             other = Background(*TRAIN, "--seed", 9, env=address | variables, log=f"other {port}")

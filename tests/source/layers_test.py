@@ -51,7 +51,11 @@ def forbidden_includes(sources):
 
 # The subfolders of src/core/collectives that each one may include.
 # All may include the shared files at the top, which include none.
-COLLECTIVES_FOLDERS = {"hierarchical": {"shm", "p2p"}, "communicator": {"shm", "p2p", "mpi", "hierarchical"}}
+COLLECTIVES_FOLDERS = {
+    "hierarchical": {"shm", "p2p"},
+    "mailbox": {"shm"},
+    "communicator": {"shm", "p2p", "mpi", "hierarchical", "mailbox"},
+}
 
 
 def upward_includes_in_collectives(sources):

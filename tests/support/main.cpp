@@ -28,6 +28,7 @@
 #include "base/named_options.hpp"
 #include "support/amount.hpp"
 #include "support/catch_session.hpp"
+#include "support/paths.hpp"
 #include "support/seeds.hpp"
 #include "support/virtual_time.hpp"
 
@@ -222,6 +223,8 @@ std::uint64_t test_seed() {
 int main(int argc, char* argv[]) {
   std::setvbuf(stdout, nullptr, _IOLBF, 0);  // keeps the lines of stdout and stderr in order
   std::signal(SIGCHLD, SIG_DFL);             // if the caller ignores it, the exit status of a child is lost
+  // The default secret must not be created in the home directory of whoever runs the tests.
+  setenv("XDG_CONFIG_HOME", tutti::build_path("tests/config").c_str(), 1);
   try {
     return run_catch_session(argc, argv, [&](const TestSelection& selection) {
       return tutti::Runner(argv[0], selection).run_all();

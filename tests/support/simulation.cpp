@@ -55,6 +55,7 @@ class SimulatedNetwork {
         jitter_(options.jitter),
         latencies_(options.latencies),
         seconds_per_byte_(options.seconds_per_byte),
+        added_delay_(options.added_delay),
         links_(options.links),
         inner_seconds_per_byte_(options.inner_seconds_per_byte),
         links_free_at_(engines.size()),
@@ -66,7 +67,8 @@ class SimulatedNetwork {
   void carry(Rank sender, Rank receiver, std::size_t bytes, std::function<void()> deliver) {
     const auto from = static_cast<std::size_t>(sender);
     const auto to = static_cast<std::size_t>(receiver);
-    const Seconds latency = std::max(latencies_[from], latencies_[to]) * (1 + jitter_ * random_.unit());
+    const Seconds latency = std::max(latencies_[from], latencies_[to]) * (1 + jitter_ * random_.unit()) +
+                            (added_delay_ ? added_delay_() : Seconds(0));
     Seconds& arrival = last_arrivals_[from * engines.size() + to];
     if (has_shared_links() && links_[from] == links_[to]) {
       arrival = std::max(arrival, elapsed()) + Seconds(inner_seconds_per_byte_ * static_cast<double>(bytes));
@@ -117,6 +119,7 @@ class SimulatedNetwork {
   double jitter_;
   std::vector<Seconds> latencies_;
   std::function<double()> seconds_per_byte_;
+  std::function<Seconds()> added_delay_;
   std::vector<Rank> links_;
   double inner_seconds_per_byte_;
   std::vector<Seconds> links_free_at_;  ///< for each sender

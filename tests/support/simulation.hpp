@@ -27,6 +27,8 @@ struct SimulationOptions {
   std::vector<Rank> links = {};
   double inner_seconds_per_byte = 0;     ///< between ranks behind one link, whose messages have no latency
   double measured_seconds_per_byte = 0;  ///< as if the start of the job had found that; 0 for the default
+  /// Returns the current time that each message takes besides its latency, whatever its size. Null means 0.
+  std::function<Seconds()> added_delay = {};
 };
 
 /// The longest time for which a simulated progress engine does not poll.

@@ -56,6 +56,10 @@ struct Call {
   double prescale = 1.0;  ///< factor that each input is multiplied by
   /// The elements of each rank's block if they differ: for allgatherv and reduce_scatterv. Otherwise empty.
   std::span<const std::size_t> counts = {};
+  /// For an alltoallv, the elements that this rank sends to each rank, and those that it expects from each.
+  /// They differ between ranks, so `count` is 0.
+  std::span<const std::size_t> sent_counts = {};
+  std::span<const std::size_t> expected_counts = {};
   Order order = Order::levels;
   /// True if neither the call nor the session specifies a reduction order. GPU buffers then use Order::any.
   bool has_default_order = false;
@@ -83,6 +87,14 @@ struct Call {
   /// Whether input and output are the same memory on this rank, as tutti/communicator.hpp defines it.
   bool in_place(Rank rank) const;
 
+  /// Whether a rank passes that buffer. In a scatter, a gather and a reduce, only the root passes both.
+  bool has_input(Rank rank) const { return collective != schedule::Collective::scatter || rank == root; }
+
+  bool has_output(Rank rank) const {
+    return (collective != schedule::Collective::reduce && collective != schedule::Collective::gather) ||
+           rank == root;
+  }
+
   /// Name of the operation for error messages.
   std::string_view operation() const { return schedule::name_of(collective); }
 
@@ -99,8 +111,8 @@ struct Call {
   /// The first element of a rank's block in a buffer that contains the blocks of all ranks.
   std::size_t block_start(Rank rank) const;
 
-  /// The elements of the input and of the output if `ranks` ranks take part. All ranks have the same, except
-  /// for the input of allgatherv and the output of reduce_scatterv.
+  /// The elements of the input and of the output if `ranks` ranks take part. They include buffers that only
+  /// the root has.
   std::size_t input_count(Rank rank, Rank ranks) const;
   std::size_t output_count(Rank rank, Rank ranks) const;
 
@@ -169,11 +181,6 @@ class Operation : private base::NonCopyable {
 
   /// Whether all work is on a stream of the GPU, so that the function of stream_order() may be called.
   virtual bool is_enqueued() const { return false; }
-
-  /// Returns a function that undoes the operation if the program releases its handle without having learned
-  /// the result. It runs under the progress lock, after the operation was destroyed. Empty if the handle must
-  /// wait instead, as for all collectives. Called once, before advance().
-  virtual std::function<void()> withdrawal() { return {}; }
 
   /// Cancels the operation after a timeout or an exception, and reports the reason to the other ranks. The
   /// buffers are not accessed afterwards.

@@ -23,16 +23,6 @@ std::string message_of(const std::exception_ptr& error) {
   }
 }
 
-bool is_mismatch(const std::exception_ptr& error) {
-  try {
-    std::rethrow_exception(error);
-  } catch (const MismatchError&) {
-    return true;
-  } catch (...) {
-    return false;
-  }
-}
-
 /// Number of passes without progress after which a waiting rank also polls MPI. Short operations complete
 /// earlier, so they do not pay for a poll, which can take longer than they do.
 constexpr std::uint32_t passes_before_poll = 16;
@@ -47,14 +37,13 @@ constexpr std::uint32_t sleeps_before_check = 2;
 /// How long the background thread sleeps when another thread has advanced the operations.
 constexpr Seconds pause_beside_caller{100e-6};
 
+/// How long the background thread dozes at a time, and how often in a row before it sleeps until it is woken.
+constexpr Seconds doze_time{1e-3};
+constexpr int max_dozes = 100;
+
 /// Cancels an operation that has exceeded its limit, and returns the error.
 TimeoutError time_out(Operation& operation, const TimeLimit& limit) {
-  const std::string_view advice = limit.monitor != nullptr
-                                      ? "no rank has made progress in that time; if the network, a step or "
-                                        "an evaluation is this slow, increase TUTTI_TIMEOUT"
-                                      : "if the network is this slow, increase TUTTI_TIMEOUT";
-  const std::string text =
-      fmt::format("timeout after {} s: {}; {}", limit.timeout.count(), operation.describe(), advice);
+  const std::string text = timeout_text(limit, operation.describe());
   operation.cancel(text);
   return TimeoutError(text);
 }
@@ -85,12 +74,33 @@ Status progressed_if(bool progressed) {
 
 }  // namespace
 
+std::string timeout_text(const TimeLimit& limit, std::string_view what) {
+  const std::string_view advice = limit.monitor != nullptr
+                                      ? "no rank has made progress in that time; if the network, a step or "
+                                        "an evaluation is this slow, increase TUTTI_TIMEOUT"
+                                      : "if the network is this slow, increase TUTTI_TIMEOUT";
+  return fmt::format("timeout after {} s: {}; {}", limit.timeout.count(), what, advice);
+}
+
+void AsyncOperation::wait() {
+  ProgressEngine::wait(*this);
+}
+
+bool AsyncOperation::test() {
+  return ProgressEngine::test(*this);
+}
+
+void AsyncOperation::release(bool unwinding) {
+  ProgressEngine::release(*this, unwinding);
+}
+
 ProgressEngine::ProgressEngine(base::BackoffLimits limits, ProgressMode mode)
     : limits_(limits), mode_(mode) {}
 
 ProgressEngine::~ProgressEngine() {
   if (!thread_.joinable()) return;
   stop_ = true;
+  habit_.forget();
   wake_thread(nullptr);
   thread_.join();
 }
@@ -151,18 +161,38 @@ void ProgressEngine::check_if_idle(Operation& operation, Status status, const Ti
 void ProgressEngine::warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit,
                                   IdleTime& idle) const {
   if (waited < idle.next_warning) return;
-  std::string_view advice = "set TUTTI_TIMEOUT to a number of seconds to make this an error";
+  bool others_are_busy = false;
   if (limit.monitor != nullptr) {
     // The operation may be queued behind a transfer, or run beside the training.
     const Seconds now = clock_.now();
     waited = std::min(waited, now - limit.monitor->last_own_progress(now));
     if (waited < idle.next_warning) return;
-    if (now - limit.monitor->last_progress(now) < waited / 2)
-      advice = "other ranks are still training or transferring data";
+    others_are_busy = now - limit.monitor->last_progress(now) < waited / 2;
   }
   idle.next_warning = 2 * waited;
-  if (warn_ && operation.speaks_for_waiting_ranks())
-    warn_(fmt::format("no progress for {:.0f} s: {}; {}", waited.count(), operation.describe(), advice));
+  if (operation.speaks_for_waiting_ranks()) warn_of_wait(waited, operation.describe(), others_are_busy);
+}
+
+void ProgressEngine::warn_of_wait(Seconds waited, std::string_view what, bool others_are_busy) const {
+  const std::string_view advice = others_are_busy
+                                      ? "other ranks are still training or transferring data"
+                                      : "set TUTTI_TIMEOUT to a number of seconds to make this an error";
+  if (warn_) warn_(fmt::format("no progress for {:.0f} s: {}; {}", waited.count(), what, advice));
+}
+
+void ProgressEngine::add_service(Service& service) {
+  services_.push_back(&service);
+  has_services_ = true;
+}
+
+void ProgressEngine::remove_service(Service& service) {
+  std::erase(services_, &service);
+  std::erase(active_, &service);
+}
+
+void ProgressEngine::activate(Service& service) {
+  if (!service.is_active_) active_.push_back(&service);
+  service.is_active_ = true;
 }
 
 /// Counts a pass. Only the thread that holds the progress lock calls it, so separate loads and stores lose no
@@ -216,9 +246,7 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   destroy_operation(pending.operation_, pending.limit_);
   pending.failed_.store(error != nullptr, std::memory_order_relaxed);
   if (error) pending.reason_ = message_of(error);
-  // A cancelled or timed-out receive does not affect the exit status, but a size mismatch does.
-  const bool must_be_seen = error && (!pending.withdraw_ || is_mismatch(error));
-  if (must_be_seen && pending.options_.unseen) pending.options_.unseen->record(pending.reason_);
+  if (error && pending.options_.unseen) pending.options_.unseen->record(pending.reason_);
   if (const std::shared_ptr<CallWindow> window = std::exchange(pending.options_.window, nullptr)) {
     window->unfinished.erase(std::ranges::find(window->unfinished, pending.options_.first_sequence));
     if (!window->error) window->error = error;
@@ -228,12 +256,10 @@ void ProgressEngine::finish(AsyncOperation& pending, std::exception_ptr error) {
   announce(pending.finished_);
 }
 
-/// Sets a flag of an operation, and wakes the threads that wait for it.
 void ProgressEngine::announce(std::atomic<bool>& flag) {
-  {
-    const std::scoped_lock lock(sleep_mutex_);
-    flag.store(true, std::memory_order_release);
-  }
+  flag = true;
+  if (sleeping_waiters_ == 0) return;
+  { const std::scoped_lock lock(sleep_mutex_); }  // a waiter that has not seen the flag is asleep afterwards
   finished_signal_.notify_all();
 }
 
@@ -246,23 +272,35 @@ bool ProgressEngine::advance_pending() {
     if (advance(*pending_[i])) progressed = true;
   }
   std::erase_if(pending_, [](const auto& pending) { return pending->finished(); });
+  for (std::size_t i = active_.size(); i-- > 0;) {
+    count_pass();
+    const Status status = active_[i]->advance();
+    if (status != Status::waiting) progressed = true;
+    if (status != Status::complete) continue;
+    active_[i]->is_active_ = false;
+    active_.erase(active_.begin() + static_cast<std::ptrdiff_t>(i));
+  }
+  had_work_.store(has_work(), std::memory_order_relaxed);
   return progressed;
 }
 
-void ProgressEngine::poll() const {
+void ProgressEngine::poll() {
+  for (Service* const service : services_) service->make_room();
   if (poll_library_) poll_library_();
 }
 
-/// Like advance_pending(), but lets MPI make progress if no operation did, unless all have only begun to
-/// wait.
+/// Like advance_pending(), but lets MPI make progress if nothing else has for a while. A thread that still
+/// spins polls rarely, because the poll delays its reaction.
 bool ProgressEngine::advance_all() {
-  if (advance_pending()) return true;
-  const auto has_waited = [](const auto& pending) { return pending->idle_.passes >= passes_before_poll; };
-  if (pending_.empty() || std::ranges::any_of(pending_, has_waited)) poll();
+  if (advance_pending()) {
+    idle_passes_ = 0;
+    return true;
+  }
+  const bool is_due = ++idle_passes_ % passes_before_poll == 0;
+  if (is_due || !has_work() || idle_passes_ > std::max(passes_before_poll, limits_.spins)) poll();
   return false;
 }
 
-/// Calls advance_all() unless another thread holds the progress lock.
 bool ProgressEngine::try_advance_all() {
   if (!mutex_.try_lock()) return false;
   const base::Lock lock(mutex_, std::adopt_lock);
@@ -270,7 +308,7 @@ bool ProgressEngine::try_advance_all() {
 }
 
 void ProgressEngine::finish_all() {
-  advance_until([this]() TUTTI_REQUIRES(mutex_) { return pending_.empty(); });
+  advance_until([this]() TUTTI_REQUIRES(mutex_) { return !has_work(); });
 }
 
 void ProgressEngine::advance_until(const std::function<bool()>& condition) {
@@ -341,7 +379,7 @@ void ProgressEngine::run_without_lock(Operation& operation, const TimeLimit& lim
 /// Advances pending operations of other communicators if there is no background thread. If `polls` is true,
 /// also lets MPI make progress.
 void ProgressEngine::advance_others(bool polls) {
-  if (has_thread() && !(polls && poll_library_)) return;
+  if (has_thread() && !(polls && (poll_library_ || has_services_))) return;
   if (!mutex_.try_lock()) return;
   const base::Lock lock(mutex_, std::adopt_lock);
   if (!has_thread()) advance_pending();
@@ -378,6 +416,7 @@ void ProgressEngine::run_with_lock(std::unique_ptr<Operation>& operation, const 
 
 std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> operation,
                                                     const TimeLimit& limit, AddOptions options) {
+  habit_.note_return();
   const AddOptions::By by = has_thread() ? options.by : AddOptions::By::caller;
   auto pending = std::make_shared<AsyncOperation>(std::move(operation), limit, std::move(options));
   pending->progress_ = shared_from_this();
@@ -394,10 +433,10 @@ std::shared_ptr<AsyncOperation> ProgressEngine::add(std::unique_ptr<Operation> o
     const base::Lock lock(mutex_, std::adopt_lock);
     start_here();
   } else {
-    wake_thread(pending);
+    hand_over(pending);
     return pending;
   }
-  if (has_thread() && !pending->finished()) wake_thread(nullptr);
+  if (!pending->finished()) hand_over();
   return pending;
 }
 
@@ -434,12 +473,19 @@ void ProgressEngine::empty_inbox() {
   has_mail_ = false;
 }
 
+void ProgressEngine::hand_over(std::shared_ptr<AsyncOperation> for_inbox) {
+  if (!has_thread()) return;
+  if (for_inbox || !is_dozing_ || !habit_.waits_at_once()) wake_thread(std::move(for_inbox));
+  habit_.note_departure();
+}
+
 /// Starts the background thread if it does not exist yet. `for_inbox` may be null.
 void ProgressEngine::wake_thread(std::shared_ptr<AsyncOperation> for_inbox) {
   {
     const std::scoped_lock lock(sleep_mutex_);
     if (for_inbox) inbox_.push_back(std::move(for_inbox));
     has_mail_ = !inbox_.empty();
+    if (is_dozing_ && habit_.waits_at_once()) return;
     has_news_ = true;
     if (!thread_.joinable()) thread_ = std::thread([this] { run_thread(); });
   }
@@ -452,20 +498,30 @@ void ProgressEngine::wake_thread(std::shared_ptr<AsyncOperation> for_inbox) {
 void ProgressEngine::run_thread() {
   base::mark_library_thread();
   base::Backoff backoff(limits_);
+  int idle_dozes = 0;
+  bool doze_has_expired = false;
   for (std::uint64_t own_last_pass = 0; !stop_;) {
+    const bool has_dozed = std::exchange(doze_has_expired, false);
+    if (const std::uint64_t passes = passes_; passes != own_last_pass && habit_.waits_at_once()) {
+      own_last_pass = passes;
+      idle_dozes = 0;
+      doze_has_expired = !rest(/*dozes=*/true);
+      continue;
+    }
     bool caller_is_polling = false;
     bool is_idle = false;
     {
       const base::Lock lock(mutex_);
-      caller_is_polling = !pending_.empty() && passes_ != own_last_pass;
+      caller_is_polling = has_work() && passes_ != own_last_pass;
       empty_inbox();
-      if (pending_.empty() || advance_all()) backoff.reset();
+      const bool had_operations = !pending_.empty();
+      if (!has_work() || advance_all()) backoff.reset();
+      if (has_dozed && !caller_is_polling && (had_operations || has_work())) habit_.forget();
       own_last_pass = passes_;
-      is_idle = pending_.empty();
+      is_idle = !has_work();
     }
     if (is_idle) {
-      std::unique_lock lock(sleep_mutex_);
-      work_.wait(lock, [this] { return std::exchange(has_news_, false); });
+      doze_has_expired = !rest(habit_.waits_at_once() && ++idle_dozes < max_dozes);
     } else if (caller_is_polling) {
       std::this_thread::sleep_for(pause_beside_caller);
     } else {
@@ -474,9 +530,21 @@ void ProgressEngine::run_thread() {
   }
 }
 
+/// Lets the background thread sleep until it is woken, or only for `doze_time`. Returns whether it was woken.
+bool ProgressEngine::rest(bool dozes) {
+  std::unique_lock lock(sleep_mutex_);
+  const auto has_news = [this] { return std::exchange(has_news_, false); };
+  is_dozing_ = dozes;
+  if (!dozes) work_.wait(lock, has_news);
+  const bool was_woken = !dozes || work_.wait_for(lock, doze_time, has_news);
+  is_dozing_ = false;
+  return was_woken;
+}
+
 void ProgressEngine::wait(AsyncOperation& pending) {
+  pending.progress_->habit_.note_return();
   if (!pending.finished()) pending.progress_->wait_for(pending, Seconds(0), Until::usable);
-  pending.mark_reported();
+  pending.reported_.store(true, std::memory_order_relaxed);
   if (pending.finished() && pending.failed()) {
     if (pending.options_.unseen) pending.options_.unseen->mark_seen();
     std::rethrow_exception(pending.error_);
@@ -486,13 +554,6 @@ void ProgressEngine::wait(AsyncOperation& pending) {
 
 void ProgressEngine::release(AsyncOperation& pending, bool unwinding) {
   if (pending.reported_) return;
-  if (pending.withdraw_) {
-    ProgressEngine& progress = *pending.progress_;
-    const base::Lock lock(progress.mutex_);
-    progress.cancel(pending);
-    std::exchange(pending.withdraw_, nullptr)();
-    return;
-  }
   if (unwinding)
     cancel_after(pending, unwind_timeout);
   else if (!pending.finished())
@@ -509,6 +570,13 @@ bool ProgressEngine::cancel_after(AsyncOperation& pending, Seconds timeout) {
   return has_finished;
 }
 
+void ProgressEngine::cancel_now(AsyncOperation& pending) {
+  if (pending.finished()) return;
+  ProgressEngine& progress = *pending.progress_;
+  const base::Lock lock(progress.mutex_);
+  progress.cancel(pending);
+}
+
 /// Ends an operation at once, unless it has finished.
 void ProgressEngine::cancel(AsyncOperation& pending) {
   if (pending.finished()) return;
@@ -516,36 +584,49 @@ void ProgressEngine::cancel(AsyncOperation& pending) {
   const std::string text =
       fmt::format("cancelled because of an exception on this rank: {}", pending.operation_->describe());
   pending.operation_->cancel(text);
-  if (pending.options_.unseen && !pending.withdraw_)
-    pending.options_.unseen->mark_seen();  // the program has its own exception
+  if (pending.options_.unseen) pending.options_.unseen->mark_seen();  // the program has its own exception
   finish(pending, std::make_exception_ptr(Error(text)));
   std::erase_if(pending_, [](const auto& other) { return other->finished(); });
 }
 
-bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds timeout, Until until) {
-  const Seconds deadline = deadline_after(timeout);
-  pending.is_awaited_.store(true, std::memory_order_relaxed);
-  const auto is_ready = [&] { return pending.finished() || (until == Until::usable && pending.enqueued_); };
+template <class Ready>
+void ProgressEngine::wait_for(const Ready& is_ready, Seconds deadline,
+                              const std::function<void(Seconds)>& sleep) {
   const auto pass = [&] {
     return is_ready() || has_expired(deadline) ? Status::complete : progressed_if(try_advance_all());
   };
   const auto pause = [&](base::Backoff& backoff) {
-    if (has_thread() && backoff.will_sleep()) {
-      // The background thread takes over, and wakes this one when the operation is ready.
-      std::unique_lock lock(sleep_mutex_);
-      finished_signal_.wait_for(lock, Seconds(0.01), is_ready);
-    } else {
-      backoff.wait_once(sleep_);
+    if (sleep || !has_thread() || !backoff.will_sleep()) {
+      backoff.wait_once(sleep ? sleep : sleep_);
+      return;
     }
+    // The background thread takes over, and wakes this one when it may continue.
+    habit_.forget();
+    wake_thread(nullptr);
+    std::unique_lock lock(sleep_mutex_);
+    ++sleeping_waiters_;
+    finished_signal_.wait_for(lock, Seconds(0.01), is_ready);
+    --sleeping_waiters_;
   };
   wait_loop(limits_, pass, pause);
+  if (has_thread() && had_work_.load(std::memory_order_relaxed)) habit_.note_departure();
+}
+
+void ProgressEngine::wait_until(const std::atomic<bool>& flag, const std::function<void(Seconds)>& sleep) {
+  wait_for([&] { return flag.load(std::memory_order_acquire); }, Seconds(0), sleep);
+}
+
+bool ProgressEngine::wait_for(AsyncOperation& pending, Seconds timeout, Until until) {
+  pending.is_awaited_.store(true, std::memory_order_relaxed);
+  const auto is_ready = [&] { return pending.finished() || (until == Until::usable && pending.enqueued_); };
+  wait_for(is_ready, deadline_after(timeout), {});
   return is_ready();
 }
 
 bool ProgressEngine::test(AsyncOperation& pending) {
   if (!pending.finished()) pending.progress_->try_advance_all();
   if (!pending.finished()) return false;
-  if (!pending.failed()) pending.mark_reported();
+  if (!pending.failed()) pending.reported_.store(true, std::memory_order_relaxed);
   return true;
 }
 

@@ -15,13 +15,14 @@
 #include <vector>
 
 #include "base/clock.hpp"
-#include "base/fork.hpp"
 #include "base/mutex.hpp"
 #include "base/non_copyable.hpp"
 #include "base/wait.hpp"
+#include "collectives/awaitable.hpp"
 #include "collectives/call.hpp"
 #include "collectives/progress_monitor.hpp"
 #include "collectives/unseen_failure.hpp"
+#include "collectives/wait_habit.hpp"
 #include "tutti/error.hpp"
 
 namespace tutti::collectives {
@@ -52,6 +53,25 @@ struct TimeLimit {
   bool continues_transfer = false;  ///< see ProgressMonitor::count_call()
 };
 
+/// The text of a TimeoutError. `what` describes the call.
+std::string timeout_text(const TimeLimit& limit, std::string_view what);
+
+/// Work that belongs to no single call, such as the messages of a communicator. The engine calls both
+/// functions under the progress lock.
+class Service : private base::NonCopyable {
+ public:
+  virtual ~Service() = default;
+  /// Called in every pass after ProgressEngine::activate(), until it returns Status::complete.
+  virtual Status advance() = 0;
+  /// Called in every long wait after ProgressEngine::add_service(), to take what other ranks cannot get rid
+  /// of.
+  virtual void make_room() = 0;
+
+ private:
+  friend class ProgressEngine;
+  bool is_active_ = false;
+};
+
 class AsyncOperation;
 
 /// The unfinished asynchronous calls of a communicator. Message tags repeat after transport::sequence_window
@@ -78,13 +98,12 @@ struct AddOptions {
   std::uint32_t last_sequence = 0;
 };
 
-/// A started operation that the program waits for later. Work, in the public API, holds one.
-class AsyncOperation {
+/// A started operation that the program waits for later.
+class AsyncOperation final : public Awaitable {
  public:
   AsyncOperation(std::unique_ptr<Operation> operation, const TimeLimit& limit, AddOptions options)
       : operation_(std::move(operation)),
         order_stream_(operation_->stream_order()),
-        withdraw_(operation_->withdrawal()),
         name_(limit.is_of_transfer() ? limit.name : ""),
         limit_(limit),
         options_(std::move(options)) {
@@ -102,19 +121,15 @@ class AsyncOperation {
 
   const std::string& reason() const { return reason_; }
 
-  const base::OwningProcess& process() const { return process_; }
+  void wait() override;
+  bool test() override;
+  void release(bool unwinding) override;
 
  private:
   friend class ProgressEngine;
 
-  /// From now on the operation cannot be undone, so the message that `withdraw_` keeps is freed.
-  void mark_reported() {
-    if (!reported_.exchange(true)) withdraw_ = nullptr;
-  }
-
   std::unique_ptr<Operation> operation_;
   std::function<void()> order_stream_;  ///< see Operation::stream_order()
-  std::function<void()> withdraw_;      ///< see Operation::withdrawal()
   std::string name_;                    ///< the text of `limit_.name`
   TimeLimit limit_;
   AddOptions options_;
@@ -128,7 +143,6 @@ class AsyncOperation {
   std::atomic<bool> finished_{false};
   std::atomic<bool> enqueued_{false};  ///< whether `order_stream_` may be called before it has finished
   std::atomic<bool> reported_{false};  ///< whether wait() or test() has told the program the result
-  base::OwningProcess process_;
   std::shared_ptr<class ProgressEngine> progress_;
 };
 
@@ -143,6 +157,9 @@ enum class ProgressMode : std::uint8_t { background_thread, inside_calls };
 /// then yields, then sleeps. Two loops make passes: wait_loop(), for any thread of the program that waits for
 /// something, and run_thread(), the background thread. Timeouts and failed peers are checked from within
 /// passes, so there is no watchdog.
+///
+/// If the program has the habit of waiting for its calls at once, the background thread is not woken. It
+/// *dozes* instead: it looks for work every millisecond, in case the program has changed its habit.
 ///
 /// Invariants:
 /// - The progress lock protects all transports and pending operations, including their destructors. A
@@ -176,6 +193,46 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
 
   /// Returns the current exception, which is `error`, with the possible root cause appended if one is known.
   std::exception_ptr with_cause(const PeerLostError& error) const;
+
+  /// Returns what `body` throws, or null. A PeerLostError gets its root cause.
+  template <class Body>
+  std::exception_ptr error_of(const Body& body) const {
+    try {
+      body();
+    } catch (const PeerLostError& error) {
+      return with_cause(error);
+    } catch (...) {
+      return std::current_exception();
+    }
+    return nullptr;
+  }
+
+  /// Warns that the call `what` has made no progress for a long time.
+  void warn_of_wait(Seconds waited, std::string_view what, bool others_are_busy = false) const;
+
+  // For a Service. The first four functions need the progress lock.
+
+  void add_service(Service& service) TUTTI_THREAD_ATTRIBUTE(no_thread_safety_analysis);
+  void remove_service(Service& service) TUTTI_THREAD_ATTRIBUTE(no_thread_safety_analysis);
+  void activate(Service& service) TUTTI_THREAD_ATTRIBUTE(no_thread_safety_analysis);
+  /// Sets a flag of a call, and wakes the threads that wait for it.
+  void announce(std::atomic<bool>& flag);
+  /// Advances everything until `flag` is set. `sleep` waits until there may be work, or for the given time.
+  /// If it is empty, the engine sleeps as it does for an operation.
+  void wait_until(const std::atomic<bool>& flag, const std::function<void(Seconds)>& sleep)
+      TUTTI_EXCLUDES(mutex_);
+  /// Advances everything once, unless another thread holds the progress lock. Returns whether there was
+  /// progress.
+  bool try_advance_all() TUTTI_EXCLUDES(mutex_);
+
+  /// Leaves unfinished work to the background thread, if there is one, because the caller returns to the
+  /// program.
+  void hand_over() { hand_over(nullptr); }
+
+  /// Sleeps until a message of a transport arrives, or for the given time.
+  void sleep(Seconds timeout) const { sleep_ ? sleep_(timeout) : std::this_thread::sleep_for(timeout); }
+
+  WaitHabit& habit() { return habit_; }
 
   /// Waits until all operations of all communicators have ended.
   void finish_all() TUTTI_EXCLUDES(mutex_);
@@ -216,6 +273,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   /// all ranks. Returns false if it was cancelled.
   static bool cancel_after(AsyncOperation& pending, Seconds timeout);
 
+  /// Cancels an operation at once, unless it has finished.
+  static void cancel_now(AsyncOperation& pending);
+
   /// Updates a monitor if that is due. Operations do so themselves.
   void update(ProgressMonitor& monitor) TUTTI_EXCLUDES(mutex_);
 
@@ -236,27 +296,33 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   void begin_call(const Operation& operation, const TimeLimit& limit) TUTTI_REQUIRES(mutex_);
   void note_status(Status status, const TimeLimit& limit, bool is_awaited) TUTTI_REQUIRES(mutex_);
   void update_with_lock(ProgressMonitor& monitor) TUTTI_REQUIRES(mutex_);
-  void announce(std::atomic<bool>& flag);
   void check_if_idle(Operation& operation, Status status, const TimeLimit& limit, IdleTime& idle)
       TUTTI_REQUIRES(mutex_);
   void warn_if_late(const Operation& operation, Seconds waited, const TimeLimit& limit, IdleTime& idle) const;
   bool adopt(const std::shared_ptr<AsyncOperation>& pending) TUTTI_REQUIRES(mutex_);
   void begin_queued(CallWindow& window) TUTTI_REQUIRES(mutex_);
   void empty_inbox() TUTTI_REQUIRES(mutex_);
+  void hand_over(std::shared_ptr<AsyncOperation> for_inbox);
   void wake_thread(std::shared_ptr<AsyncOperation> for_inbox);
+  bool rest(bool dozes);
+
+  bool has_work() const TUTTI_REQUIRES(mutex_) { return !pending_.empty() || !active_.empty(); }
+
   void count_pass() TUTTI_REQUIRES(mutex_);
   void advance_others(bool polls) TUTTI_EXCLUDES(mutex_);
   /// Advances the operation until it is complete, and destroys it then. Returns earlier if it asks for
   /// Status::run_in_caller.
   void run_with_lock(std::unique_ptr<Operation>& operation, const TimeLimit& limit) TUTTI_EXCLUDES(mutex_);
-  bool try_advance_all() TUTTI_EXCLUDES(mutex_);
   void cancel(AsyncOperation& pending) TUTTI_REQUIRES(mutex_);
   bool advance_pending() TUTTI_REQUIRES(mutex_);
   bool advance_all() TUTTI_REQUIRES(mutex_);
-  void poll() const TUTTI_REQUIRES(mutex_);
+  void poll() TUTTI_REQUIRES(mutex_);
   bool advance(AsyncOperation& pending) TUTTI_REQUIRES(mutex_);
   void finish(AsyncOperation& pending, std::exception_ptr error) TUTTI_REQUIRES(mutex_);
   void run_thread() TUTTI_EXCLUDES(mutex_);
+  template <class Ready>
+  void wait_for(const Ready& is_ready, Seconds deadline, const std::function<void(Seconds)>& sleep)
+      TUTTI_EXCLUDES(mutex_);
   /// Returns false after `timeout`; if that is 0, it waits without limit.
   bool wait_for(AsyncOperation& pending, Seconds timeout, Until until) TUTTI_EXCLUDES(mutex_);
 
@@ -271,11 +337,19 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   base::Mutex mutex_;
   std::atomic<std::uint64_t> passes_ = 0;  ///< how often operations were advanced; changed under mutex_
   std::vector<std::shared_ptr<AsyncOperation>> pending_ TUTTI_GUARDED_BY(mutex_);
-  std::mutex sleep_mutex_;  ///< guards the next three members and `thread_`, and is never held for long
+  std::vector<Service*> services_ TUTTI_GUARDED_BY(mutex_);
+  std::vector<Service*> active_ TUTTI_GUARDED_BY(mutex_);
+  std::uint32_t idle_passes_ TUTTI_GUARDED_BY(mutex_) = 0;  ///< of advance_all(), since the last progress
+  std::atomic<bool> has_services_ = false;
+  std::atomic<bool> had_work_ = false;  ///< has_work() after the last pass
+  WaitHabit habit_;
+  std::mutex sleep_mutex_;  ///< guards the next two members and `thread_`, and is never held for long
   std::vector<std::shared_ptr<AsyncOperation>> inbox_;  ///< operations that the next pass adopts
-  bool has_news_ = false;               ///< whether an operation was added since the thread last slept
-  std::condition_variable work_;        ///< wakes the thread
-  std::atomic<bool> has_mail_ = false;  ///< whether `inbox_` is not empty
+  bool has_news_ = false;                  ///< whether an operation was added since the thread last slept
+  std::atomic<int> sleeping_waiters_ = 0;  ///< the threads that wait for `finished_signal_`
+  std::atomic<bool> is_dozing_ = false;    ///< whether the thread will soon look for work by itself
+  std::condition_variable work_;           ///< wakes the thread
+  std::atomic<bool> has_mail_ = false;     ///< whether `inbox_` is not empty
   std::atomic<bool> stop_ = false;
   std::condition_variable finished_signal_;  ///< wakes threads in wait_for()
   std::thread thread_;  ///< the background thread, which starts with the first operation that needs it

@@ -84,6 +84,10 @@ std::uint64_t hash_of(const transport::Signature& signature);
 inline constexpr std::string_view mismatch_advice =
     "call the same operations in the same order, with the same count, type, op and name, on every rank";
 
+/// The same for the counts of an alltoallv.
+inline constexpr std::string_view uneven_counts_advice =
+    "in_counts[r] of each rank s must equal out_counts[s] of rank r";
+
 /// Completes the sentence "rank 3 called ..." with the call of the other rank, for example "allgather of 12
 /// f32 instead". If only earlier calls differ, it says so.
 std::string difference(const transport::Signature& here, const transport::Signature& there);

@@ -26,24 +26,19 @@ struct SizeThresholds {
   /// The size limit of a method for the allreduce of two ranks whose buffers are in shared (symmetric)
   /// memory. Each rank copies half of its input to its own output buffer, and the other rank reduces into
   /// that half. Above the limit, ranks read each other's input directly.
-  std::size_t copied_bytes_of_two = (12 << 20) - 1;
+  std::size_t copied_bytes_of_two = 768 << 10;
   std::size_t stream_bytes = 2 << 20;          ///< smallest output written with non-temporal stores
   std::size_t stream_bytes_of_two = 12 << 20;  ///< the same for two ranks
-  /// Whether two ranks copy their input to shared memory with memcpy. This applies to allgather,
-  /// alltoall, and an allreduce in which each rank reduces the whole message. On Intel processors memcpy uses
-  /// `rep movsb`, the fastest way to overwrite cache lines that this core has read last.
-  bool memcpy_of_two = false;
+  /// The shortest chunk of a call whose data flows one way; see one_way_chunk().
+  std::size_t one_way_bytes = 16384;
 
   /// The thresholds for Intel processors, measured on a Xeon (Skylake). There, two ranks are fastest if each
   /// reduces everything from staging buffers, or reads the other's symmetric input directly. Reductions that
   /// compute in a wider type are an exception. Non-temporal stores are not faster than ordinary ones.
   static SizeThresholds for_intel() {
     constexpr std::size_t any = std::numeric_limits<std::size_t>::max();
-    return {.flat_bytes_of_two = any,
-            .copied_bytes_of_two = 0,
-            .stream_bytes = any,
-            .stream_bytes_of_two = any,
-            .memcpy_of_two = true};
+    return {
+        .flat_bytes_of_two = any, .copied_bytes_of_two = 0, .stream_bytes = any, .stream_bytes_of_two = any};
   }
 
   /// Returns the thresholds that suit this machine: those measured on Intel if it has an Intel CPU, and
@@ -58,6 +53,10 @@ struct SizeThresholds {
     const std::size_t of_two = converts ? converted_flat_bytes_of_two : flat_bytes_of_two;
     return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : of_two);
   }
+
+  /// The longest chunk of a call whose data flows one way. Its readers are idle until the first chunk is
+  /// staged, so even a call that fits into a staging buffer is divided.
+  std::size_t one_way_chunk(std::size_t bytes) const { return std::max(one_way_bytes, bytes / 8); }
 
   /// Whether an output is written with non-temporal stores. Do not ask this for calls in place: their output
   /// was just read, so it is in the caches already.

@@ -53,8 +53,6 @@ class ObservedOperation final : public Operation {
 
   bool is_enqueued() const override { return below_->is_enqueued(); }
 
-  std::function<void()> withdrawal() override { return below_->withdrawal(); }
-
  private:
   template <class Body>
   auto noting_errors(const Body& body) -> decltype(body()) {

@@ -22,8 +22,8 @@ struct CollectiveProperties {
   bool rooted = false;          ///< has a root
   bool input_by_rank = false;   ///< the input has a block for each rank
   bool output_by_rank = false;  ///< the output has a block for each rank
-  /// Whether it has algorithms and backends. The others have a fixed pattern of messages, which
-  /// collectives/communicator/blocks.cpp carries out.
+  /// Whether it has a choice of algorithms and backends. The others use shared memory within a node, and
+  /// otherwise the fixed pattern of messages in collectives/communicator/blocks.cpp.
   bool has_schedule = true;
 };
 

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <span>
 #include <string_view>
 #include <vector>
@@ -75,6 +76,20 @@ bool all_finite(std::span<const float> values);
 
 /// Copies bytes, as memcpy does. Null pointers are allowed if `bytes` is 0.
 void copy(void* target, const void* source, std::size_t bytes);
+
+/// Like copy(), into or out of memory that another core uses too. A vector store first fetches the old cache
+/// line, from that core if it has read the line last. `rep movsb` overwrites whole lines without fetching
+/// them, which is up to three times as fast if the cores share no L3 cache. Sanitizers would not see its
+/// accesses.
+inline void copy_shared(void* target, const void* source, std::size_t bytes) {
+#if defined(__x86_64__) && !defined(__SANITIZE_ADDRESS__) && !defined(__SANITIZE_THREAD__)
+  if (bytes >= 512) {
+    asm volatile("rep movsb" : "+D"(target), "+S"(source), "+c"(bytes) : : "memory");
+    return;
+  }
+#endif
+  if (bytes > 0) std::memcpy(target, source, bytes);
+}
 
 /// Copies bytes with stores that bypass the caches. This is faster for results that are larger than the
 /// caches. Call flush_nontemporal() before another thread or process is told that it may read them.

@@ -22,9 +22,12 @@
 #include "base/host.hpp"
 #include "transport/descriptor.hpp"
 
-// The headers of RHEL 8 are older than this call, but the kernel may have it. If not, the call fails.
+// The headers of RHEL 8 are older than these calls, but the kernel may have them. If not, they fail.
 #ifndef SYS_pidfd_open
 #define SYS_pidfd_open 434  // on x86-64, Arm, POWER and RISC-V alike
+#endif
+#ifndef MADV_POPULATE_WRITE
+#define MADV_POPULATE_WRITE 23
 #endif
 
 namespace tutti::transport {
@@ -99,14 +102,16 @@ class ProcessSharer final : public SharedMemoryFactory {
  public:
   explicit ProcessSharer(std::uint64_t limit) : limit_(limit) {}
 
-  std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes) override {
+  std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes,
+                                         std::size_t unreserved_bytes) override {
     const std::size_t total = part_bytes * static_cast<std::size_t>(place.ranks);
     const Descriptor memory = place.rank == 0 ? create_and_send(place, total) : receive(place);
     std::shared_ptr<Mapping> mapping;
     std::string error_message;
     try {
       mapping = std::make_shared<Mapping>(memory.number(), total);
-      reserve_memory(memory, part_bytes * static_cast<std::size_t>(place.rank), part_bytes);
+      reserve_memory(memory, part_bytes * static_cast<std::size_t>(place.rank),
+                     part_bytes - unreserved_bytes);
     } catch (const SystemError& error) {
       error_message = error.what();
     }
@@ -209,7 +214,8 @@ class HeapMemory final : public SharedMemory {
 /// rank 0 waits.
 class ThreadSharer final : public SharedMemoryFactory {
  public:
-  std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes) override {
+  std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes,
+                                         std::size_t /*unreserved_bytes*/) override {
     std::shared_ptr<SharedMemory> memory;
     if (place.rank == 0)
       memory = std::make_shared<HeapMemory>(part_bytes * static_cast<std::size_t>(place.ranks));
@@ -264,6 +270,15 @@ void reserve_memory(const Descriptor& memory, std::size_t begin, std::size_t byt
   if (error != 0)
     base::fail<SystemError>("cannot reserve {} bytes of shared memory on {}: {}", bytes, base::host_name(),
                             base::errno_text(error));
+}
+
+void commit_memory(std::span<std::byte> memory) {
+  const std::size_t in_page =
+      reinterpret_cast<std::uintptr_t>(memory.data()) % static_cast<std::size_t>(getpagesize());
+  if (madvise(memory.data() - in_page, in_page + memory.size(), MADV_POPULATE_WRITE) == 0) return;
+  if (errno == ENOMEM || errno == EFAULT)
+    base::fail<SystemError>("cannot reserve {} bytes of shared memory on {}; free some memory", memory.size(),
+                            base::host_name());
 }
 
 std::shared_ptr<SharedMemory> map_memory(const Descriptor& memory, std::size_t bytes) {

@@ -44,10 +44,15 @@ class SharedMemoryFactory : private base::NonCopyable {
   virtual ~SharedMemoryFactory() = default;
   /// Allocates a block that contains one part for each rank of the node. Collective and blocking.
   /// `part_bytes`, the size of a part, is a multiple of the page size. The memory is zero. It is reserved, so
-  /// later writes cannot fail. Each rank reserves its own part. Throws the same SystemError on every rank if
-  /// there is too little memory.
-  virtual std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes) = 0;
+  /// later writes cannot fail. Each rank reserves its own part, except for the last `unreserved_bytes`; see
+  /// commit_memory(). Throws the same SystemError on every rank if there is too little memory.
+  virtual std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes,
+                                                 std::size_t unreserved_bytes) = 0;
 };
+
+/// Reserves memory that SharedMemoryFactory has left unreserved, and maps its pages. Throws SystemError if
+/// there is none. Before Linux 5.14 it does nothing, and pages are allocated when they are first used.
+void commit_memory(std::span<std::byte> memory);
 
 /// Shares memory between processes. Rank 0 creates a memfd and sends its descriptor to the others over a Unix
 /// socket. If that fails, they open it through /proc.

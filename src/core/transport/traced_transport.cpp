@@ -49,6 +49,11 @@ class TracedTransport final : public Decorator {
     return message;
   }
 
+  void note_message_beside(Rank peer, std::size_t bytes, bool is_send) override {
+    const Seconds now = Trace::now();
+    record({peer, bytes, next_id(peer, user_stream + 1, is_send), now}, now, is_send);
+  }
+
   bool test(RequestId id) override {
     if (!below_->test(id)) return false;
     if (const auto receive = receives_.extract(id)) record_arrival(receive.mapped());
@@ -82,7 +87,8 @@ class TracedTransport final : public Decorator {
     Seconds posted;
   };
 
-  /// A stream has the messages that match in order. All user messages share one, whatever their tags.
+  /// A stream has the messages that match in order. All user messages share one, whatever their tags,
+  /// and those in shared memory the next.
   static constexpr std::uint32_t user_stream = sequence_window * segment_window * channel_limit;
 
   static std::uint32_t stream_of(Tag tag) {

@@ -189,6 +189,9 @@ class Transport : private base::NonCopyable {
   /// there is none. Messages from the same sender are returned in the order in which they were sent.
   virtual std::optional<UserMessage> take_message() = 0;
 
+  /// Tells a trace of a point-to-point message that travels through shared memory instead.
+  virtual void note_message_beside(Rank /*peer*/, std::size_t /*bytes*/, bool /*is_send*/) {}
+
   /// Whether a point-to-point message from this rank has begun to arrive. Only transports in which control
   /// messages can overtake it need to tell.
   virtual bool is_message_arriving(Rank /*from*/) const { return false; }

@@ -9,7 +9,6 @@
 
 #include "base/error.hpp"
 #include "collectives/agreement.hpp"
-#include "collectives/communicator/state.hpp"
 #include "collectives/messages.hpp"
 
 namespace tutti::collectives {
@@ -34,8 +33,6 @@ constexpr std::size_t unasked_bytes = 16 << 10;
 
 /// The buffers and messages of one rank in a call.
 struct BlockTransfer {
-  std::span<std::byte> in = {};
-  std::span<std::byte> out = {};
   /// The block that this rank keeps, and its place in the output.
   std::span<std::byte> own = {};
   std::span<std::byte> place = {};
@@ -49,16 +46,6 @@ struct BlockTransfer {
   void send(Rank peer, std::span<std::byte> block) { messages.push_back({peer, false, block}); }
 
   void receive(Rank peer, std::span<std::byte> block) { messages.push_back({peer, true, block}); }
-
-  /// Describes what is wrong with the buffers; empty if they are valid.
-  std::string problem() const {
-    if (!in.empty() && in.data() == nullptr) return "the input is a null pointer";
-    if (!out.empty() && out.data() == nullptr) return "the output is a null pointer";
-    const bool is_in_place =
-        own.data() == place.data() && (in.size() == own.size() || out.size() == own.size());
-    if (is_in_place || !overlap(in, out)) return {};
-    return "input and output overlap; in an in-place call, they may share only this rank's own block";
-  }
 };
 
 /// Returns the other ranks, beginning with the next one, so that not all ranks send to the same one at first.
@@ -132,10 +119,9 @@ class BlockTask final : public Task {
     if (!count_messages_->complete()) return false;
     const auto [announced, expected] = std::ranges::mismatch(announced_, transfer_.expected_counts);
     if (announced == announced_.end()) return true;
-    base::fail<MismatchError>(
-        "{} sends {} elements to this rank, which expects {}; in_counts[r] of each rank s must equal "
-        "out_counts[s] of rank r",
-        transport.describe(static_cast<Rank>(announced - announced_.begin())), *announced, *expected);
+    base::fail<MismatchError>("{} sends {} elements to this rank, which expects {}; {}",
+                              transport.describe(static_cast<Rank>(announced - announced_.begin())),
+                              *announced, *expected, uneven_counts_advice);
   }
 
   FailureDetector& detector_;
@@ -166,83 +152,62 @@ std::span<std::byte> bytes_of(const void* data, std::size_t bytes) {
   return {static_cast<std::byte*>(const_cast<void*>(data)), bytes};
 }
 
-Work start_transfer(CommunicatorState& state, const Call& call, BlockTransfer transfer) {
-  state.check_open(call.operation());
-  std::string problem = transfer.problem();
-  if (state.is_device_memory(transfer.in) || state.is_device_memory(transfer.out))
-    problem = "the buffers are in GPU memory; copy them to host memory";
-  base::require(problem.empty(), "{} on {}: {}", call.operation(), state.transport().describe(state.rank()),
-                problem);
-  return Work(state.start(call, [&](FailureDetector& detector, std::uint32_t sequence) {
-    const std::size_t longest = state.runtime().options.message_bytes;
-    return with_agreement(std::make_unique<BlockTask>(detector, sequence, longest, std::move(transfer)),
-                          detector, sequence);
-  }));
-}
-
-/// Starts a gather, or a scatter if `is_scatter` is true. `all` has a block for each rank on the root, and is
-/// not used on other ranks. `block` is the buffer for one block.
-Work start_rooted(CommunicatorState& state, const Call& call, const void* block, const void* all,
-                  bool is_scatter) {
-  state.check(call);  // the sizes below must not overflow
-  const std::span<std::byte> own = bytes_of(block, call.count * call.element_bytes());
-  const auto root = static_cast<std::size_t>(call.root);
+BlockTransfer rooted_transfer(const Call& call, Rank rank, Rank ranks) {
+  const bool is_scatter = call.collective == schedule::Collective::scatter;
+  const std::span<std::byte> own = bytes_of(is_scatter ? call.output : call.input, call.bytes());
   const bool must_ask = !is_scatter && own.size() > unasked_bytes;
   BlockTransfer transfer;
-  (is_scatter ? transfer.out : transfer.in) = own;
-  if (state.rank() == call.root) {
-    const std::vector<std::size_t> counts(static_cast<std::size_t>(state.size()), call.count);
-    const auto buffer = bytes_of(all, own.size() * counts.size());
-    const Blocks blocks = blocks_of(buffer, counts, call.element_bytes());
-    (is_scatter ? transfer.in : transfer.out) = buffer;
-    transfer.own = is_scatter ? blocks[root] : own;
-    transfer.place = is_scatter ? own : blocks[root];
-    if (is_scatter) transfer.peers = counts.size();  // a late rank does not delay the others
-    for (const Rank peer : ranks_after(state.rank(), state.size())) {
-      const auto theirs = blocks[static_cast<std::size_t>(peer)];
-      if (must_ask) transfer.send(peer, {});
-      is_scatter ? transfer.send(peer, theirs) : transfer.receive(peer, theirs);
-    }
-  } else {
+  if (rank != call.root) {
     transfer.peers = 1;  // so that it sends after the root has asked
     if (must_ask) transfer.receive(call.root, {});
     is_scatter ? transfer.receive(call.root, own) : transfer.send(call.root, own);
+    return transfer;
   }
-  return start_transfer(state, call, std::move(transfer));
+  const auto all =
+      bytes_of(is_scatter ? call.input : call.output, own.size() * static_cast<std::size_t>(ranks));
+  const auto block = [&](Rank r) {
+    return all.subspan(own.size() * static_cast<std::size_t>(r), own.size());
+  };
+  transfer.own = is_scatter ? block(rank) : own;
+  transfer.place = is_scatter ? own : block(rank);
+  if (is_scatter) transfer.peers = static_cast<std::size_t>(ranks);  // a late rank does not delay the others
+  for (const Rank peer : ranks_after(rank, ranks)) {
+    if (must_ask) transfer.send(peer, {});
+    is_scatter ? transfer.send(peer, block(peer)) : transfer.receive(peer, block(peer));
+  }
+  return transfer;
+}
+
+BlockTransfer uneven_transfer(const Call& call, Rank rank, Rank ranks) {
+  const std::size_t size = call.element_bytes();
+  const Blocks sent =
+      blocks_of(bytes_of(call.input, call.input_count(rank, ranks) * size), call.sent_counts, size);
+  const Blocks received =
+      blocks_of(bytes_of(call.output, call.output_count(rank, ranks) * size), call.expected_counts, size);
+  BlockTransfer transfer{.own = sent[static_cast<std::size_t>(rank)],
+                         .place = received[static_cast<std::size_t>(rank)],
+                         .sent_counts = {call.sent_counts.begin(), call.sent_counts.end()},
+                         .expected_counts = {call.expected_counts.begin(), call.expected_counts.end()}};
+  // In step i, each rank sends to the rank i places after it, and receives from the one i places before.
+  for (const Rank to : ranks_after(rank, ranks)) {
+    const Rank from = (2 * rank + ranks - to) % ranks;
+    transfer.send(to, sent[static_cast<std::size_t>(to)]);
+    transfer.receive(from, received[static_cast<std::size_t>(from)]);
+  }
+  return transfer;
 }
 
 }  // namespace
 
-Work start_gather(CommunicatorState& state, const Call& call) {
-  return start_rooted(state, call, call.input, call.output, false);
-}
-
-Work start_scatter(CommunicatorState& state, const Call& call) {
-  return start_rooted(state, call, call.output, call.input, true);
-}
-
-Work start_alltoallv(CommunicatorState& state, const Call& call, std::span<const std::size_t> in_counts,
-                     std::span<const std::size_t> out_counts) {
-  const auto own = static_cast<std::size_t>(state.rank());
-  base::require(in_counts[own] == out_counts[own],
-                "alltoallv: rank {} sends {} elements to itself, but expects {}", own, in_counts[own],
-                out_counts[own]);
-  BlockTransfer transfer{
-      .in = bytes_of(call.input, sum_of_counts(call.operation(), in_counts) * call.element_bytes()),
-      .out = bytes_of(call.output, sum_of_counts(call.operation(), out_counts) * call.element_bytes()),
-      .sent_counts = {in_counts.begin(), in_counts.end()},
-      .expected_counts = {out_counts.begin(), out_counts.end()}};
-  const auto sent = blocks_of(transfer.in, in_counts, call.element_bytes());
-  const auto received = blocks_of(transfer.out, out_counts, call.element_bytes());
-  transfer.own = sent[own];
-  transfer.place = received[own];
-  // In step i, each rank sends to the rank i places after it, and receives from the one i places before.
-  for (const Rank to : ranks_after(state.rank(), state.size())) {
-    const Rank from = (2 * state.rank() + state.size() - to) % state.size();
-    transfer.send(to, sent[static_cast<std::size_t>(to)]);
-    transfer.receive(from, received[static_cast<std::size_t>(from)]);
-  }
-  return start_transfer(state, call, std::move(transfer));
+std::unique_ptr<Task> make_block_task(BackendContext& communicator, const Call& call,
+                                      std::uint32_t sequence) {
+  const auto make_transfer =
+      call.collective == schedule::Collective::alltoallv ? uneven_transfer : rooted_transfer;
+  FailureDetector& detector = communicator.detector();
+  return with_agreement(
+      std::make_unique<BlockTask>(detector, sequence, communicator.runtime().options.message_bytes,
+                                  make_transfer(call, communicator.rank(), communicator.size())),
+      detector, sequence);
 }
 
 }  // namespace tutti::collectives

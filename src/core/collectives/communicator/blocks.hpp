@@ -1,18 +1,16 @@
 #pragma once
 
-#include <cstddef>
-#include <span>
+#include <cstdint>
+#include <memory>
 
+#include "collectives/backend_context.hpp"
 #include "collectives/call.hpp"
-#include "tutti/communicator.hpp"
+#include "collectives/task_operation.hpp"
 
-/// The collectives in which each pair of ranks has a block of its own. They send the blocks directly, without
-/// a schedule. Communicator has checked the sizes of the buffers.
 namespace tutti::collectives {
 
-Work start_gather(CommunicatorState& state, const Call& call);
-Work start_scatter(CommunicatorState& state, const Call& call);
-Work start_alltoallv(CommunicatorState& state, const Call& call, std::span<const std::size_t> in_counts,
-                     std::span<const std::size_t> out_counts);
+/// Creates the task of a gather, a scatter or an alltoallv among ranks that do not all share memory. It sends
+/// each block directly to the rank that needs it, without a schedule.
+std::unique_ptr<Task> make_block_task(BackendContext& communicator, const Call& call, std::uint32_t sequence);
 
 }  // namespace tutti::collectives

@@ -6,7 +6,6 @@
 #include <utility>
 
 #include "base/error.hpp"
-#include "collectives/communicator/blocks.hpp"
 #include "collectives/communicator/state.hpp"
 #include "collectives/p2p/direct_reduction.hpp"
 
@@ -20,7 +19,7 @@ using schedule::Collective;
 
 Work::Work() noexcept : exceptions_(std::uncaught_exceptions()) {}
 
-Work::Work(std::shared_ptr<collectives::AsyncOperation> pending) noexcept
+Work::Work(std::shared_ptr<collectives::Awaitable> pending) noexcept
     : pending_(std::move(pending)), exceptions_(std::uncaught_exceptions()) {}
 
 Work::Work(Work&& other) noexcept
@@ -28,7 +27,8 @@ Work::Work(Work&& other) noexcept
 
 Work& Work::operator=(Work&& other) noexcept {
   // The destructor of `old` waits, since the caller may release the buffers of the old operation now.
-  Work old(std::move(*this));
+  std::optional<Work> old;
+  if (pending_) old.emplace(std::move(*this));
   pending_ = std::move(other.pending_);
   return *this;
 }
@@ -40,7 +40,7 @@ Work::~Work() {
     return;
   }
   try {
-    collectives::ProgressEngine::release(*pending_, std::uncaught_exceptions() > exceptions_);
+    pending_->release(std::uncaught_exceptions() > exceptions_);
   } catch (...) {  // NOLINT(bugprone-empty-catch): only ordering a CUDA stream can throw, and a destructor
                    // must not
   }
@@ -49,13 +49,13 @@ Work::~Work() {
 void Work::wait() {
   if (!pending_) return;
   pending_->process().require_owner("Work::wait");
-  collectives::ProgressEngine::wait(*pending_);
+  pending_->wait();
 }
 
 bool Work::test() {
   if (!pending_) return true;
   pending_->process().require_owner("Work::test");
-  return collectives::ProgressEngine::test(*pending_);
+  return pending_->test();
 }
 
 // ---- Communicator
@@ -160,32 +160,50 @@ Call plain_call(const detail::CallArguments& arguments, const detail::Operands& 
 }
 
 /// Checks that the per-rank counts add up to the buffer size, and scales them by `width` (see Operands).
-std::vector<std::size_t> checked_counts(std::string_view call, std::string_view buffer,
-                                        std::span<const std::size_t> counts, std::size_t values,
-                                        std::size_t width, Rank ranks) {
+/// `scaled` is the storage for the counts of both buffers of a call, which only a width above 1 needs.
+std::span<const std::size_t> checked_counts(std::string_view call, std::string_view buffer,
+                                            std::span<const std::size_t> counts, std::size_t values,
+                                            std::size_t width, Rank ranks, std::vector<std::size_t>& scaled) {
   base::require(std::cmp_equal(counts.size(), ranks),
                 "{}: there are {} counts for the {}, but the communicator has {} ranks", call, counts.size(),
                 buffer, ranks);
   const std::size_t sum = collectives::sum_of_counts(call, counts);
   base::require(sum == values / width, "{}: the counts add up to {} elements, but the {} has {}", call, sum,
                 buffer, values / width);
-  std::vector<std::size_t> scaled(counts.begin(), counts.end());
-  for (std::size_t& count : scaled) count *= width;
-  return scaled;
+  if (width == 1) return counts;
+  scaled.reserve(2 * counts.size());
+  for (const std::size_t count : counts) scaled.push_back(count * width);
+  return std::span(scaled).last(counts.size());
+}
+
+/// Sets the counts of an alltoallv.
+void set_uneven_counts(Call& call, const CommunicatorState& state, const detail::CallArguments& arguments,
+                       const detail::Operands& buffers, std::vector<std::size_t>& storage) {
+  call.count = 0;
+  call.sent_counts = checked_counts(call.operation(), "input", arguments.in_counts, buffers.in.count,
+                                    buffers.in_width, state.size(), storage);
+  call.expected_counts = checked_counts(call.operation(), "output", arguments.out_counts, buffers.out.count,
+                                        buffers.out_width, state.size(), storage);
+  const auto own = static_cast<std::size_t>(state.rank());
+  base::require(call.sent_counts[own] == call.expected_counts[own],
+                "alltoallv: rank {} sends {} elements to itself, but expects {}", own, call.sent_counts[own],
+                call.expected_counts[own]);
 }
 
 /// Returns the scaled counts of an allgatherv or a reduce_scatterv. One buffer has the blocks of all ranks,
 /// and the other the block of this rank.
-std::vector<std::size_t> block_counts(const CommunicatorState& state, const detail::CallArguments& arguments,
-                                      const detail::Operands& buffers) {
+std::span<const std::size_t> block_counts(const CommunicatorState& state,
+                                          const detail::CallArguments& arguments,
+                                          const detail::Operands& buffers,
+                                          std::vector<std::size_t>& storage) {
   const bool gathers = arguments.collective == Collective::allgatherv;
   const std::string_view call = schedule::name_of(arguments.collective);
   const std::span<const std::size_t> counts = gathers ? arguments.out_counts : arguments.in_counts;
   const std::size_t width = gathers ? buffers.out_width : buffers.in_width;
   const std::size_t all = gathers ? buffers.out.count : buffers.in.count;
   const std::size_t block = gathers ? buffers.in.count : buffers.out.count;
-  std::vector<std::size_t> scaled =
-      checked_counts(call, gathers ? "output" : "input", counts, all, width, state.size());
+  const std::span<const std::size_t> scaled =
+      checked_counts(call, gathers ? "output" : "input", counts, all, width, state.size(), storage);
   const auto own = static_cast<std::size_t>(state.rank());
   base::require(scaled[own] == block, "{}: counts[{}] is {}, but the {} of rank {} has {} elements", call,
                 own, counts[own], gathers ? "input" : "output", own, block / width);
@@ -257,14 +275,12 @@ Work start_custom_reduction(CommunicatorState& state, const Call& call, std::siz
       call.count = out.count;
       break;
     case Collective::reduce_scatterv:
-      counts = block_counts(state, arguments, buffers);
-      call.counts = counts;
+      call.counts = block_counts(state, arguments, buffers, counts);
       call.collective = Collective::reduce_scatter;
       break;
     case Collective::allgather: expect(out.count == in.count * ranks(), larger_output); break;
     case Collective::allgatherv:
-      counts = block_counts(state, arguments, buffers);
-      call.counts = counts;
+      call.counts = block_counts(state, arguments, buffers, counts);
       call.collective = Collective::allgather;
       call.count = out.count;
       break;
@@ -273,9 +289,7 @@ Work start_custom_reduction(CommunicatorState& state, const Call& call, std::siz
       expect(in.count / buffers.in_width % ranks() == 0, "they cannot be divided into {} blocks");
       call.count = in.count / ranks();
       break;
-    case Collective::alltoallv:
-      call.count = 0;  // the counts differ between ranks, so they are not part of what the ranks compare
-      break;
+    case Collective::alltoallv: set_uneven_counts(call, state, arguments, buffers, counts); break;
     case Collective::gather:
       expect(!is_root() || out.count == in.count * ranks(), larger_output);
       if (!is_root()) call.output = nullptr;
@@ -293,8 +307,7 @@ Work start_custom_reduction(CommunicatorState& state, const Call& call, std::siz
 
 void Communicator::run(const detail::CallArguments& arguments, const detail::Operands& buffers,
                        const CallOptions& options) {
-  if (!schedule::properties_of(arguments.collective).has_schedule || arguments.op.custom != nullptr)
-    return start(arguments, buffers, options).wait();
+  if (arguments.op.custom != nullptr) return start(arguments, buffers, options).wait();
   std::vector<std::size_t> counts;
   state_->run(state_->prepare(checked_call(*state_, arguments, buffers, counts), options));
 }
@@ -305,17 +318,7 @@ Work Communicator::start(const detail::CallArguments& arguments, const detail::O
   Call plain = checked_call(*state_, arguments, buffers, counts);
   const Call& call = state_->prepare(std::move(plain), options);
   if (call.custom_op != nullptr) return start_custom_reduction(*state_, call, buffers.in_width);
-  switch (arguments.collective) {
-    case Collective::gather: return collectives::start_gather(*state_, call);
-    case Collective::scatter: return collectives::start_scatter(*state_, call);
-    case Collective::alltoallv:
-      counts = checked_counts(call.operation(), "input", arguments.in_counts, buffers.in.count,
-                              buffers.in_width, size());
-      return collectives::start_alltoallv(*state_, call, counts,
-                                          checked_counts(call.operation(), "output", arguments.out_counts,
-                                                         buffers.out.count, buffers.out_width, size()));
-    default: return Work(state_->start(call));
-  }
+  return state_->handle_of(state_->start_or_complete(call));
 }
 
 std::vector<std::string> Communicator::allgather_strings(std::string_view string, std::string_view name) {

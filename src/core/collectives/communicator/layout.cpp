@@ -58,11 +58,25 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
     p2p_.selector().set_remote(runtime_->slowest_link(topology_.sites), topology_.consecutive_ranks());
   if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
   if (topology_.has_levels()) connect_levels();
+  connect_mailbox();
   if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_);
   logs_choices_ = runtime_->log.is_enabled(base::Level::info);
   for (const Stage& stage : stages_) {
     if (stage.communicator) stage.communicator->logs_choices_ = logs_choices_;
   }
+}
+
+/// On several nodes, messages use the inboxes of the node's first stage, which sends none itself.
+void CommunicatorState::connect_mailbox() {
+  if (shm_.group()) return mailbox_->use_shared_memory(shm_.group(), all_ranks(size()));
+  if (stages_.empty() || !stages_.front().communicator) return;
+  const auto& [node, ranks] = stages_.front();
+  if (!node->shm_.group()) return;
+  {
+    const std::scoped_lock lock(runtime_->progress->lock());
+    runtime_->progress->remove_service(*node->mailbox_);
+  }
+  mailbox_->use_shared_memory(node->shm_.group(), ranks);
 }
 
 NetworkInfo CommunicatorState::network() const {
@@ -133,7 +147,7 @@ std::shared_ptr<std::byte> CommunicatorState::allocate(std::size_t bytes) {
   group->heap().unmap_released();
   place().gather({});
   const std::size_t part = (bytes + shm::SymmetricHeap::header_bytes + 4095) / 4096 * 4096;
-  std::byte* const data = group->heap().add(memory_factory_->allocate(place(), part));
+  std::byte* const data = group->heap().add(memory_factory_->allocate(place(), part, 0));
   return {data, [group, process = process_](std::byte* buffer) {
             if (!process.is_inherited()) group->heap().release(buffer);
           }};

@@ -8,6 +8,7 @@
 
 #include "base/error.hpp"
 #include "base/random.hpp"
+#include "collectives/communicator/blocks.hpp"
 #include "collectives/shm/short_call.hpp"
 
 namespace tutti::collectives {
@@ -167,8 +168,26 @@ std::string CommunicatorState::problem(const Call& call) const {
   const bool blocks = schedule::is_by_rank(call.collective) && call.counts.empty();
   const std::size_t copies = blocks ? static_cast<std::size_t>(size()) : 1;
   if (call.count > max_elements / copies) return fmt::format("{} elements do not fit in memory", call.count);
-  // The buffers of the other collectives differ between ranks; blocks.cpp checks them.
-  return has_schedule ? buffer_problem(call, rank(), size()) : "";
+  if (!has_schedule && devices_ && has_device_buffer(call))
+    return "the buffers are in GPU memory; copy them to host memory";
+  return buffer_problem(call, rank(), size());
+}
+
+bool CommunicatorState::has_device_buffer(const Call& call) const {
+  const auto is_on_gpu = [&](const void* data, std::size_t count) {
+    return is_device_memory({static_cast<const std::byte*>(data), count * call.element_bytes()});
+  };
+  return (call.has_input(rank()) && is_on_gpu(call.input, call.input_count(rank(), size()))) ||
+         (call.has_output(rank()) && is_on_gpu(call.output, call.output_count(rank(), size())));
+}
+
+/// Whether a call in host memory uses the backend shm. Throws if it names an algorithm that cannot run it.
+bool CommunicatorState::uses_shared_memory(const Call& call) const {
+  if (!schedule::properties_of(call.collective).has_schedule)
+    return shm_group() != nullptr && size() <= shm::BlockStream::max_ranks;
+  const bool selects =
+      !call.algorithm.automatic() || (shm_group() != nullptr && selector_.has_rules_beyond_shm());
+  return selects ? selector_.select(call).backend == &shm_ : shm_group() != nullptr;
 }
 
 /// Whether a call is certainly valid. It is a quick check for the most frequent calls.
@@ -256,7 +275,7 @@ CommunicatorState::~CommunicatorState() {
   // The end is announced first: two ranks might each have a last operation that the other never starts.
   end();
   for (const auto& [sequence, pending] : unfinished_) ProgressEngine::cancel_after(*pending, grace_period);
-  mailbox_->wait_for_all(grace_period);
+  mailbox_->close(grace_period);
   groups_.clear();
   const std::scoped_lock lock(runtime_->progress->lock());
   monitor_->remove(detector_);
@@ -302,6 +321,8 @@ void CommunicatorState::poison(std::uint32_t sequence, std::exception_ptr error,
 
 Traffic CommunicatorState::traffic() const {
   Traffic sum = transport_->traffic();
+  sum.messages += mailbox_->shared_traffic().messages;
+  sum.bytes += mailbox_->shared_traffic().bytes;
   for (const Stage& stage : stages_) {
     if (!stage.communicator) continue;
     sum.messages += stage.communicator->traffic().messages;
@@ -313,7 +334,8 @@ Traffic CommunicatorState::traffic() const {
 std::vector<std::uint64_t> CommunicatorState::bytes_sent_by_peer() const {
   const std::scoped_lock lock(runtime_->progress->lock());
   std::vector<std::uint64_t> bytes;
-  for (Rank peer = 0; peer < size(); ++peer) bytes.push_back(transport_->bytes_sent_to(peer));
+  for (Rank peer = 0; peer < size(); ++peer)
+    bytes.push_back(transport_->bytes_sent_to(peer) + mailbox_->shared_bytes_sent_to(peer));
   for (const auto& [communicator, ranks] : stages_) {
     for (std::size_t i = 0; i < ranks.size(); ++i)
       bytes[static_cast<std::size_t>(ranks[i])] +=
@@ -387,9 +409,7 @@ void CommunicatorState::execute(const Call& call) {
   check(call);
   if (is_on_device(call)) return ProgressEngine::wait(*start_checked(call, true, {}, timeout()));
   shm::Group* const group = shm_group();
-  // A named algorithm is checked here, so that select() throws before the call is numbered.
-  const bool selects = !call.algorithm.automatic() || (group != nullptr && selector_.has_rules_beyond_shm());
-  const bool in_shared_memory = selects ? selector_.select(call).backend == &shm_ : group != nullptr;
+  const bool in_shared_memory = uses_shared_memory(call);  // throws before the call is numbered
   await_window();
   transport::Signature signature;
   const std::uint32_t sequence = assign_sequence(call, signature);
@@ -399,7 +419,8 @@ void CommunicatorState::execute(const Call& call) {
         log_choice(call);
       // No other thread can be using the group, so the call needs neither the progress lock nor the heap.
       const bool is_short = shm::is_short_call(call, *group, runtime_->thresholds);
-      if (is_short && shm::try_short_call(*group, call, signature, runtime_->progress->spins()))
+      if (is_short &&
+          shm::try_short_call(*group, runtime_->thresholds, call, signature, runtime_->progress->spins()))
         return monitor_->note_advance();
       shm::SharedMemoryOperation operation(*group, runtime_->thresholds, call, sequence, signature);
       if (is_short) operation.skip_announcement();
@@ -419,6 +440,7 @@ std::unique_ptr<Operation> CommunicatorState::arrival_barrier(const NumberedCall
 /// Tells which backend and algorithm a call gets, unless an earlier call of that collective had the same.
 void CommunicatorState::log_choice(Call call) {
   if (size() == 1 || transport_->shown_rank(rank()) != 0 || call.bytes() == 0) return;
+  if (!schedule::properties_of(call.collective).has_schedule && call.own_algorithm.empty()) return;
   const std::string kind = fmt::format("{} of {} {}", call.operation(), call.count, name_of(call.type));
   const auto log_once = [&](const std::string& choice, std::string_view connection) {
     if (!logged_.insert(fmt::format("{} uses {}", call.operation(), choice)).second) return;
@@ -441,6 +463,11 @@ void CommunicatorState::log_choice(Call call) {
 }
 
 std::unique_ptr<Operation> CommunicatorState::operation_for(const NumberedCall& numbered) {
+  if (!schedule::properties_of(numbered.call.collective).has_schedule) {
+    if (uses_shared_memory(numbered.call)) return shm_.start(numbered);
+    return std::make_unique<TaskOperation>(numbered.call, numbered.sequence, detector_,
+                                           make_block_task(*this, numbered.call, numbered.sequence));
+  }
   if (logs_choices_) [[unlikely]]
     log_choice(numbered.call);
   const Selector::Selection selected = selector_.select(numbered.call);
@@ -474,6 +501,39 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call) {
   return start_checked(call, is_on_device(call), {}, timeout());
 }
 
+std::shared_ptr<AsyncOperation> CommunicatorState::start_or_complete(const Call& call) {
+  check_alive(schedule::name_of(call.collective));
+  check(call);
+  const bool on_device = is_on_device(call);
+  shm::Group* const group = shm_group();
+  const bool is_short = !on_device && !traced_ && !logs_choices_ && unfinished_.empty() &&
+                        uses_shared_memory(call) && shm::is_short_call(call, *group, runtime_->thresholds);
+  if (!is_short) return start_checked(call, on_device, {}, timeout());
+  transport::Signature signature;
+  const std::uint32_t sequence = assign_sequence(call, signature);
+  // This spin takes less time than the creation of an operation would.
+  constexpr std::uint32_t brief_spins = 16;
+  if (shm::try_short_call(*group, runtime_->thresholds, call, signature,
+                          std::min(brief_spins, runtime_->progress->spins()))) {
+    monitor_->note_advance();
+    return nullptr;
+  }
+  auto operation =
+      std::make_unique<shm::SharedMemoryOperation>(*group, runtime_->thresholds, call, sequence, signature);
+  operation->keep_counts();
+  operation->skip_announcement();
+  return add(std::move(operation), limit_of(call, timeout()), AddOptions::By::caller_if_free, sequence);
+}
+
+std::shared_ptr<AsyncOperation> CommunicatorState::add(std::unique_ptr<Operation> operation,
+                                                       const TimeLimit& limit, AddOptions::By by,
+                                                       std::uint32_t sequence) {
+  auto pending = runtime_->progress->add(std::move(operation), limit,
+                                         {unseen_, by, window_, sequence, calls_.next() - 1});
+  unfinished_.emplace_back(sequence, pending);
+  return pending;
+}
+
 std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call, const TaskMaker& make,
                                                          std::optional<Seconds> timeout) {
   check_alive(call.operation());
@@ -504,9 +564,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_checked(Call call, bool
   const AddOptions::By by = on_device                        ? AddOptions::By::caller
                             : call.bytes() < long_call_bytes ? AddOptions::By::caller_if_free
                                                              : AddOptions::By::next_pass;
-  auto pending = runtime_->progress->add(std::move(operation), limit_of(call, timeout),
-                                         {unseen_, by, window_, sequence, calls_.next() - 1});
-  unfinished_.emplace_back(sequence, pending);
+  auto pending = add(std::move(operation), limit_of(call, timeout), by, sequence);
   if (on_device) devices_->launch();
   return pending;
 }

@@ -18,7 +18,7 @@
 #include "collectives/communicator/backend_list.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "collectives/devices.hpp"
-#include "collectives/mailbox.hpp"
+#include "collectives/mailbox/mailbox.hpp"
 #include "collectives/progress_engine.hpp"
 #include "collectives/runtime.hpp"
 #include "collectives/selector.hpp"
@@ -89,6 +89,15 @@ class CommunicatorState final : public BackendContext {
 
   /// Starts a call and returns at once.
   std::shared_ptr<AsyncOperation> start(const Call& call);
+  /// The same, but returns null if the call is short, and the other ranks of the node have already made it.
+  std::shared_ptr<AsyncOperation> start_or_complete(const Call& call);
+
+  /// Returns the handle of a call. `pending` is null if the call has completed at once.
+  Work handle_of(std::shared_ptr<Awaitable> pending) const {
+    if (!pending) pending = completed_;
+    return Work(std::move(pending));
+  }
+
   /// See Communicator::wait_all().
   void wait_all();
 
@@ -190,6 +199,8 @@ class CommunicatorState final : public BackendContext {
   std::vector<std::int32_t> gather_colors(int color);
   std::vector<Rank> ranks_with(const std::vector<std::int32_t>& colors, std::int32_t color) const;
   std::string problem(const Call& call) const;
+  bool has_device_buffer(const Call& call) const;
+  bool uses_shared_memory(const Call& call) const;
   bool is_trivially_valid(const Call& call) const;
   bool is_thread_allowed() const;
   void check_alive(std::string_view call);
@@ -197,9 +208,12 @@ class CommunicatorState final : public BackendContext {
   std::unique_ptr<Operation> operation_for(const NumberedCall& numbered);
   std::shared_ptr<AsyncOperation> start_checked(Call call, bool on_device, const TaskMaker& make,
                                                 Seconds timeout);
+  std::shared_ptr<AsyncOperation> add(std::unique_ptr<Operation> operation, const TimeLimit& limit,
+                                      AddOptions::By by, std::uint32_t sequence);
   std::vector<Backend*> all_backends();
   void require_same_bytes(std::uint64_t bytes);
   std::shared_ptr<std::byte> allocate_over_nodes(std::size_t bytes);
+  void connect_mailbox();
   void connect_levels();
   void connect_inner_level(std::size_t level);
 
@@ -227,8 +241,7 @@ class CommunicatorState final : public BackendContext {
   void poison(std::uint32_t sequence, std::exception_ptr error, const char* reason);
 
   std::shared_ptr<const TracedGroup> traced_;
-  std::shared_ptr<Mailbox> mailbox_ =
-      std::make_shared<Mailbox>(detector_, *runtime_->progress, runtime_->log);
+  std::shared_ptr<Mailbox> mailbox_ = std::make_shared<Mailbox>(detector_, runtime_->progress, runtime_->log);
 
   /// The communicator of a stage of the hierarchical backend, and the ranks that it has here.
   struct Stage {
@@ -250,6 +263,7 @@ class CommunicatorState final : public BackendContext {
   std::vector<std::int32_t> node_indices_;  ///< that of each rank
   bool laid_out_ = false;
   std::deque<std::pair<std::uint32_t, std::shared_ptr<AsyncOperation>>> unfinished_;
+  std::shared_ptr<Awaitable> completed_ = std::make_shared<Completed>();
   std::shared_ptr<CallWindow> window_ = std::make_shared<CallWindow>();
   bool logs_choices_ = false;       ///< set by lay_out(), whose own calls are of no interest
   std::set<std::string> examined_;  ///< the kinds of calls that log_choice() has seen

@@ -37,8 +37,10 @@ class SharedMemoryBackend final : public Backend {
   Seconds predict(const Call& call) override;
 
   std::unique_ptr<Operation> start(const NumberedCall& call) override {
-    return std::make_unique<SharedMemoryOperation>(*group_, runtime_.thresholds, call.call, call.sequence,
-                                                   call.signature);
+    auto operation = std::make_unique<SharedMemoryOperation>(*group_, runtime_.thresholds, call.call,
+                                                             call.sequence, call.signature);
+    operation->keep_counts();
+    return operation;
   }
 
   std::string_view reason() const override { return "all ranks share memory"; }

@@ -5,12 +5,14 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "collectives/shm/doorbell.hpp"
+#include "collectives/shm/inbox.hpp"
 #include "collectives/thresholds.hpp"
 #include "transport/transport.hpp"
 
 /// The flags and counters with which the ranks of a node synchronize in shared memory. Each rank has one
-/// Control object and is the only writer of it, except for `sleepers` and `slots`. Counters only grow, so
-/// they are never reset, and a rank that reads an old value only waits longer.
+/// Control object and is the only writer of it, except for `doorbell`, `slots` and `inbox`. Counters only
+/// grow, so they are never reset, and a rank that reads an old value only waits longer.
 namespace tutti::collectives::shm {
 
 /// Number of slots of each rank, which operations use alternately. Two are enough: a rank that starts
@@ -47,9 +49,8 @@ struct CallRecord {
 
 /// The state of a rank, as far as only waiting and failing ranks need it.
 struct alignas(128) RankStatus {
-  std::atomic<std::uint32_t> sleepers;  ///< number of ranks that sleep until this rank makes progress
-  std::atomic<std::uint32_t> wakes;     ///< the futex that they sleep on
-  std::atomic<std::uint32_t> failure;   ///< 0, or 1 + ControlMessage::Kind after an operation has failed
+  Doorbell doorbell;                   ///< for the ranks that sleep until this one makes progress
+  std::atomic<std::uint32_t> failure;  ///< 0, or 1 + ControlMessage::Kind after an operation has failed
   /// 0, or 1 + the number of operations that the rank had started when it ended its communicator.
   std::atomic<std::uint64_t> closed;
   std::array<char, 2000> text;         ///< the reason of the failure
@@ -69,6 +70,7 @@ struct Control {
   PaddedCounter
       done;  ///< 1 + number of the last operation after which this rank no longer uses buffers of others
   RankStatus status;
+  InboxState inbox;
 };
 
 static_assert(std::atomic<std::uint64_t>::is_always_lock_free &&

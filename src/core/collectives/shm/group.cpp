@@ -1,12 +1,7 @@
 #include "collectives/shm/group.hpp"
 
 #include <fmt/format.h>
-#include <linux/futex.h>
-#include <sys/syscall.h>
-#include <unistd.h>
 
-#include <climits>
-#include <ctime>
 #include <utility>
 
 namespace tutti::collectives::shm {
@@ -17,6 +12,23 @@ constexpr std::size_t page = 4096;
 /// Rounds up to whole pages, because shared memory is mapped in pages.
 constexpr std::size_t to_pages(std::size_t bytes) {
   return (bytes + page - 1) / page * page;
+}
+
+/// The part of each rank contains its Control object, its staging buffers, and from here on its inbox.
+constexpr std::size_t inbox_offset(std::size_t buffer_bytes) {
+  return to_pages(sizeof(Control)) + Group::buffers_per_rank * buffer_bytes;
+}
+
+/// Most communicators carry no point-to-point messages, so the inboxes are not reserved.
+std::shared_ptr<transport::SharedMemory> allocate_parts(transport::SharedMemoryFactory& factory,
+                                                        const transport::LocalRank& place,
+                                                        std::size_t buffer_bytes) {
+  const std::size_t part = inbox_offset(buffer_bytes) + Inbox::memory_bytes(buffer_bytes, place.ranks);
+  auto memory =
+      factory.allocate(place, part, /*unreserved_bytes=*/Inbox::memory_bytes(buffer_bytes, place.ranks));
+  Inbox::initialize(
+      reinterpret_cast<Control*>(memory->data() + part * static_cast<std::size_t>(place.rank))->inbox);
+  return memory;
 }
 
 }  // namespace
@@ -30,15 +42,18 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
       rank_(place.rank),
       ranks_(place.ranks),
       buffer_bytes_(to_pages(buffer_bytes)),
-      memory_(memory_factory.allocate(place, to_pages(sizeof(Control)) + buffers_per_rank * buffer_bytes_)),
+      memory_(allocate_parts(memory_factory, place, buffer_bytes_)),
       scratch_(static_cast<std::size_t>(place.ranks)),
       heap_(std::make_shared<SymmetricHeap>(place.rank, place.ranks)),
       names_(std::move(names)),
-      process_monitor_(place) {
-  // The part of each rank contains its Control object, followed by its staging buffers.
+      process_monitor_(place) {  // a collective, so all inboxes are initialized afterwards
   const std::size_t part = memory_->bytes() / static_cast<std::size_t>(ranks_);
-  for (std::size_t r = 0; r < scratch_.size(); ++r)
-    controls_.push_back(reinterpret_cast<Control*>(memory_->data() + part * r));
+  for (std::size_t r = 0; r < scratch_.size(); ++r) {
+    std::byte* const start = memory_->data() + part * r;
+    controls_.push_back(reinterpret_cast<Control*>(start));
+    inboxes_.emplace_back(controls_.back()->inbox, start + inbox_offset(buffer_bytes_), buffer_bytes_,
+                          ranks_);
+  }
   // In a group of exactly two, the ranks exchange their buffers and slots after each use, so that each writes
   // where it has last read. These cache lines are already in its own cache, and do not have to be fetched
   // from the other core. The tables therefore describe two consecutive uses.
@@ -57,20 +72,6 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
     short_payloads_.push_back(arrival->short_payload.data());
     payloads_.push_back(arrival->payload.data());
   }
-}
-
-void Group::wake_sleepers() {
-  RankStatus& status = own().status;
-  status.wakes.fetch_add(1, std::memory_order_release);
-  syscall(SYS_futex, reinterpret_cast<std::uint32_t*>(&status.wakes), FUTEX_WAKE, INT_MAX, nullptr, nullptr,
-          0);
-}
-
-void Group::wait_on(std::atomic<std::uint32_t>& word, std::uint32_t seen, Seconds timeout) {
-  const timespec limit{
-      static_cast<time_t>(timeout.count()),
-      static_cast<long>((timeout.count() - static_cast<double>(static_cast<time_t>(timeout.count()))) * 1e9)};
-  syscall(SYS_futex, reinterpret_cast<std::uint32_t*>(&word), FUTEX_WAIT, seen, &limit, nullptr, 0);
 }
 
 std::string Group::describe_calls(bool are_parts) {

@@ -18,8 +18,8 @@
 
 namespace tutti::collectives::shm {
 
-/// The shared memory of a communicator whose ranks are all on one node: control flags, staging buffers and
-/// symmetric memory. It also detects ranks that failed or exited.
+/// The shared memory of a communicator whose ranks are all on one node: control flags, staging buffers,
+/// inboxes and symmetric memory. It also detects ranks that failed or exited.
 ///
 /// Only the thread that executes the current operation may use it, except for the functions about failures.
 class Group final : public FailureBoard {
@@ -51,7 +51,12 @@ class Group final : public FailureBoard {
 
   /// The slot in which a rank announces an operation. Slots change their writer as staging buffers do.
   ArrivalSlot& slot(std::uint64_t operation, Rank rank) const {
-    return *row(slots_, operation % (2 * slots_per_rank))[static_cast<std::size_t>(rank)];
+    return *slots(operation)[static_cast<std::size_t>(rank)];
+  }
+
+  /// The slots of all ranks, in rank order.
+  std::span<ArrivalSlot* const> slots(std::uint64_t operation) const {
+    return row(slots_, operation % (2 * slots_per_rank));
   }
 
   /// Returns where each rank stores a contribution of `bytes` bytes in its slot, in rank order.
@@ -81,22 +86,17 @@ class Group final : public FailureBoard {
   /// Records that this rank has finished its current collective. Its next queued collective may then start.
   void leave() { own().status.left.store(++current, std::memory_order_release); }
 
-  /// Wakes all ranks that sleep until this one makes progress. Without a fence, this can miss a rank that is
-  /// just falling asleep. That is cheaper than a fence in every call, since a rank sleeps for a millisecond
-  /// at most.
-  void wake() {
-    if (own().status.sleepers.load(std::memory_order_relaxed) != 0) wake_sleepers();
-  }
+  /// Wakes all ranks that sleep until this one makes progress.
+  void wake() { own().status.doorbell.ring(); }
 
   /// Sleeps until `rank` calls wake(), but not longer than `timeout`. Returns at once if `ready()` is true.
   template <class Ready>
   void sleep_for(Rank rank, Seconds timeout, const Ready& ready) {
-    RankStatus& status = of(rank).status;
-    const std::uint32_t seen = status.wakes.load(std::memory_order_acquire);
-    status.sleepers.fetch_add(1, std::memory_order_seq_cst);
-    if (!ready()) wait_on(status.wakes, seen, timeout);
-    status.sleepers.fetch_sub(1, std::memory_order_relaxed);
+    of(rank).status.doorbell.sleep(timeout, ready);
   }
+
+  /// The point-to-point messages to a rank. They are independent of the collectives.
+  Inbox& inbox(Rank rank) { return inboxes_[static_cast<std::size_t>(rank)]; }
 
   /// Lists the last call of each rank, one in a line, for error messages. `are_parts` marks sub-calls of
   /// hierarchical collectives, whose sequence numbers differ from those of the user's calls.
@@ -140,15 +140,12 @@ class Group final : public FailureBoard {
                                     static_cast<std::size_t>(ranks_));
   }
 
-  void wake_sleepers();
-  /// Sleeps while `word` equals `seen`, at most for `timeout`.
-  static void wait_on(std::atomic<std::uint32_t>& word, std::uint32_t seen, Seconds timeout);
-
   Rank rank_;
   Rank ranks_;
   std::size_t buffer_bytes_;
   std::shared_ptr<transport::SharedMemory> memory_;
   std::vector<Control*> controls_;
+  std::vector<Inbox> inboxes_;
   std::vector<std::byte*> staging_buffers_;
   std::vector<ArrivalSlot*> slots_;
   std::vector<std::byte*> short_payloads_;

@@ -18,15 +18,22 @@ SharedMemoryOperation::SharedMemoryOperation(Group& group, const SizeThresholds&
                                              std::uint32_t sequence, const transport::Signature& signature)
     : group_(group),
       thresholds_(thresholds),
-      counts_(call.counts.begin(), call.counts.end()),
       call_(call),
       sequence_(sequence),
       signature_(signature),
       signature_hash_(hash_of(signature)),
       number_(group.next++),
       chunks_(call_, group.rank(), group.ranks(), group.buffer_bytes(), thresholds) {
-  call_.counts = counts_;
   if (prefers_direct_access()) find_addresses();
+}
+
+void SharedMemoryOperation::keep_counts() {
+  if (call_.counts.empty() && call_.sent_counts.empty()) return;
+  counts_.reserve(call_.counts.size() + call_.sent_counts.size() + call_.expected_counts.size());
+  for (auto* const counts : {&call_.counts, &call_.sent_counts, &call_.expected_counts}) {
+    counts_.insert(counts_.end(), counts->begin(), counts->end());
+    *counts = std::span(counts_).last(counts->size());
+  }
 }
 
 SharedMemoryOperation::~SharedMemoryOperation() {
@@ -66,8 +73,9 @@ Status SharedMemoryOperation::advance() {
 }
 
 void SharedMemoryOperation::choose_path() {
-  if (fits_in_slot()) {
-    run_in_slots();
+  if (is_uneven()) compare_counts();
+  if (chunks_.fits_in_slot()) {
+    chunks_.read_slots(group_.payloads(number_, chunks_.total_bytes()), group_.pointers());
     finish();
   } else if (all_symmetric()) {
     if (copies_input(group_.rank())) copy_input_to_output();
@@ -80,22 +88,33 @@ void SharedMemoryOperation::choose_path() {
   }
 }
 
+/// Fails on every rank if the counts of an alltoallv differ between a sender and a receiver.
+void SharedMemoryOperation::compare_counts() {
+  if (chunks_.read_announcements(group_.slots(number_))) return;
+  std::string difference = "another rank expects more or fewer elements than are sent to it";
+  if (const std::optional<Rank> sender = chunks_.stream().wrong_sender()) {
+    difference = fmt::format("{} sends {} elements to this rank, which expects {}", group_.name(*sender),
+                             chunks_.stream().range_in(*sender).count / call_.element_bytes(),
+                             call_.expected_counts[static_cast<std::size_t>(*sender)]);
+  }
+  fail(ControlMessage::Kind::mismatch, fmt::format("{}: {}; {}", label(), difference, uneven_counts_advice));
+}
+
 /// Announces that this rank has started the operation. Returns false if it must wait because other ranks
 /// still read a staging buffer that the first chunk needs.
 bool SharedMemoryOperation::begin() {
   first_chunk_ = group_.chunks;
   if (!entered_) enter();
-  if (fits_in_slot()) {
-    const auto slots = group_.payloads(number_, chunks_.total_bytes());
-    if (chunks_.count() > 0) chunks_.stage(0, slots[static_cast<std::size_t>(group_.rank())]);
+  if (chunks_.fits_in_slot()) {
+    chunks_.write_slot(group_.payloads(number_, chunks_.total_bytes()));
   } else {
     // If other ranks cannot access the input, staging buffers are certainly used. So the first chunk is
     // staged before the announcement, which saves a synchronization.
-    const bool only_receives = call_.collective == Collective::broadcast && group_.rank() != call_.root;
-    const bool has_private_input = addresses_.input == 0 && !only_receives;
+    const bool has_private_input = addresses_.input == 0 && is_source(group_.rank());
     if (has_private_input && !try_stage()) return false;
     std::memcpy(group_.slot(number_, group_.rank()).short_payload.data(), &addresses_, sizeof addresses_);
   }
+  if (is_uneven()) chunks_.stream().announce(group_.slot(number_, group_.rank()));
   group_.announce(number_, signature_hash_);
   phase_ = Phase::arriving;
   return true;
@@ -145,29 +164,33 @@ bool SharedMemoryOperation::all_reached(PaddedCounter Control::*member, std::vec
   return true;
 }
 
+bool SharedMemoryOperation::is_staged(std::uint64_t chunk) {
+  const std::uint64_t wanted = first_chunk_ + chunk + 1;
+  for (Rank r = 0; r < group_.ranks(); ++r) {
+    std::uint64_t& known = group_.staged[static_cast<std::size_t>(r)];
+    if (known >= wanted || r == group_.rank() || !chunks_.reads_from(r, chunk)) continue;
+    const std::atomic<std::uint64_t>& counter = group_.of(r).staged.value;
+    known = std::max(known, counter.load(std::memory_order_acquire));
+    if (known < wanted) return blocked(r, counter, wanted);
+  }
+  return true;
+}
+
 void SharedMemoryOperation::publish(PaddedCounter Control::*member, std::uint64_t value) {
   (group_.own().*member).value.store(value, std::memory_order_release);
   group_.wake();
 }
 
-// ---- short contributions, which are part of the announcement
-
-void SharedMemoryOperation::run_in_slots() {
-  if (chunks_.count() == 0) return;
-  const auto slots = group_.payloads(number_, chunks_.total_bytes());
-  if (chunks_.needs_reduce()) chunks_.reduce(0, slots, group_.pointers());
-  if (chunks_.needs_gather()) chunks_.gather(0, slots);
-}
-
 // ---- staging buffers
 
-/// Returns whether there was progress. Later steps go first, because they free the staging buffers that other
-/// ranks wait for.
+/// Returns whether there was progress. A rank stays one chunk ahead, so that the others never wait for its
+/// data. Otherwise later steps go first, because they free staging buffers.
 bool SharedMemoryOperation::advance_staging() {
   bool progressed = false;
   while (consumed() < chunks_.count()) {
     blocked_on_ = nullptr;
-    if (!try_gather() && !try_reduce() && !try_stage()) return progressed;
+    const bool has_staged_ahead = staged_ < consumed() + 2 && try_stage();
+    if (!has_staged_ahead && !try_gather() && !try_reduce() && !try_stage()) return progressed;
     progressed = true;
   }
   group_.chunks += chunks_.count();
@@ -182,18 +205,19 @@ bool SharedMemoryOperation::try_stage() {
   if (ring_is_full) return false;
   const std::uint64_t chunk = first_chunk_ + staged_;
   const bool buffer_is_free =
-      chunk < Group::buffers_per_rank ||
+      chunk < Group::buffers_per_rank || !chunks_.writes() ||
       all_reached(&Control::consumed, group_.consumed, chunk + 1 - Group::buffers_per_rank);
   if (!buffer_is_free) return false;
   chunks_.stage(staged_++, group_.staging_buffers(chunk)[static_cast<std::size_t>(group_.rank())]);
-  publish(&Control::staged, chunk + 1);
+  // The announcement tells of a chunk that is staged before it; see note_staged().
+  if (chunks_.writes() && phase_ != Phase::queued) publish(&Control::staged, chunk + 1);
   return true;
 }
 
 bool SharedMemoryOperation::try_reduce() {
   if (!chunks_.needs_reduce() || reduced_ == staged_) return false;
   const std::uint64_t chunk = first_chunk_ + reduced_;
-  if (!all_reached(&Control::staged, group_.staged, chunk + 1)) return false;
+  if (!is_staged(reduced_)) return false;
   chunks_.reduce(reduced_++, group_.staging_buffers(chunk), group_.pointers());
   if (chunks_.needs_gather()) {
     publish(&Control::reduced, chunk + 1);
@@ -209,7 +233,7 @@ bool SharedMemoryOperation::try_gather() {
   const bool previous_step_is_done =
       chunks_.needs_reduce()
           ? gathered_ < reduced_ && all_reached(&Control::reduced, group_.reduced, chunk + 1)
-          : gathered_ < staged_ && all_reached(&Control::staged, group_.staged, chunk + 1);
+          : gathered_ < staged_ && is_staged(gathered_);
   if (!previous_step_is_done) return false;
   chunks_.gather(gathered_++, group_.staging_buffers(chunk));
   publish_consumed(chunk);
@@ -228,7 +252,7 @@ void SharedMemoryOperation::publish_consumed(std::uint64_t chunk) {
 /// Whether buffers in symmetric memory should be accessed directly. That saves copies, but needs a second
 /// synchronization.
 bool SharedMemoryOperation::prefers_direct_access() const {
-  if (fits_in_slot() || call_.prescale != 1.0) return false;
+  if (chunks_.fits_in_slot() || call_.prescale != 1.0) return false;
   return call_.collective != Collective::allreduce || chunks_.total_bytes() > thresholds_.staged_bytes;
 }
 
@@ -257,15 +281,26 @@ bool SharedMemoryOperation::inputs_ready() {
   return !copies_input(other) || reached(other, group_.of(other).copied.value, stamp());
 }
 
+/// Whether a rank has an input that did not travel with its announcement. Direct access needs the addresses
+/// of all these ranks.
+bool SharedMemoryOperation::is_source(Rank rank) const {
+  if (is_uneven()) return !chunks_.stream().is_announced(rank);
+  const bool is_from_root =
+      call_.collective == Collective::broadcast || call_.collective == Collective::scatter;
+  return rank == call_.root || !is_from_root;
+}
+
 SharedMemoryOperation::SharedBuffers SharedMemoryOperation::touched_by_peers() const {
   const std::size_t size = call_.element_bytes();
   const std::size_t inputs = call_.input_count(group_.rank(), group_.ranks());
   bool writes = call_.collective == Collective::allreduce;
-  if (call_.collective == Collective::broadcast && group_.rank() != call_.root) return {};
-  if (call_.collective == Collective::reduce) writes = group_.rank() == call_.root;
+  if (!is_source(group_.rank())) return {};
+  if (call_.collective == Collective::reduce || call_.collective == Collective::gather)
+    writes = group_.rank() == call_.root;
   if (writes && call_.partial_output) return {};
   return {{static_cast<const std::byte*>(call_.input), inputs * size},
-          {static_cast<const std::byte*>(call_.output), writes ? call_.count * size : 0}};
+          {static_cast<const std::byte*>(call_.output),
+           writes ? call_.output_count(group_.rank(), group_.ranks()) * size : 0}};
 }
 
 /// Sets the symmetric addresses of the buffers, if all memory that other ranks would access is symmetric.
@@ -285,10 +320,9 @@ void SharedMemoryOperation::find_addresses() {
 
 /// Ranks whose input is not accessible have staged their first chunk before the announcement; see begin().
 void SharedMemoryOperation::note_staged() {
-  if (call_.collective == Collective::broadcast) return;
   for (Rank r = 0; r < group_.ranks(); ++r) {
     std::uint64_t& known = group_.staged[static_cast<std::size_t>(r)];
-    if (addresses_of(r).input == 0) known = std::max(known, first_chunk_ + 1);
+    if (is_source(r) && addresses_of(r).input == 0) known = std::max(known, first_chunk_ + 1);
   }
 }
 
@@ -311,9 +345,8 @@ std::byte* SharedMemoryOperation::output_of(Rank rank) {
 
 /// Whether the buffers of all ranks whose input is read are in symmetric memory.
 bool SharedMemoryOperation::all_symmetric() const {
-  if (call_.collective == Collective::broadcast) return addresses_of(call_.root).input != 0;
   for (Rank r = 0; r < group_.ranks(); ++r) {
-    if (addresses_of(r).input == 0) return false;
+    if (is_source(r) && addresses_of(r).input == 0) return false;
   }
   return true;
 }
@@ -336,6 +369,17 @@ void SharedMemoryOperation::reduce_slice() {
             !in_place && thresholds_.streams(call_.count * size, group_.ranks()));
 }
 
+void SharedMemoryOperation::read_blocks_directly() {
+  const BlockStream& stream = chunks_.stream();
+  stream.for_each_block([&](Rank sender, std::span<std::byte> block) {
+    if (block.empty()) return;
+    const std::byte* const from = sender == group_.rank() || is_source(sender)
+                                      ? input_of(sender) + stream.offset_in_input(sender)
+                                      : stream.announced_stream(sender) + stream.range_in(sender).first;
+    if (from != block.data()) simd::copy_shared(block.data(), from, block.size());
+  });
+}
+
 void SharedMemoryOperation::run_directly() {
   const std::size_t size = call_.element_bytes();
   auto* const output = static_cast<std::byte*>(call_.output);
@@ -343,7 +387,7 @@ void SharedMemoryOperation::run_directly() {
     case Collective::allreduce:
     case Collective::reduce: reduce_slice(); return;
     case Collective::broadcast:
-      if (group_.rank() != call_.root) simd::copy(output, input_of(call_.root), call_.count * size);
+      if (group_.rank() != call_.root) simd::copy_shared(output, input_of(call_.root), call_.count * size);
       return;
     case Collective::reduce_scatter: {
       const std::size_t offset = call_.block_start(group_.rank()) * size;
@@ -358,21 +402,18 @@ void SharedMemoryOperation::run_directly() {
       for (Rank r = 0; r < group_.ranks(); ++r) {
         const std::byte* const from = input_of(r);
         std::byte* const to = output + call_.block_start(r) * size;
-        if (from != to) simd::copy(to, from, call_.block_count(r) * size);
+        if (from != to) simd::copy_shared(to, from, call_.block_count(r) * size);
       }
       return;
     }
-    case Collective::alltoall: {
-      const std::size_t block = call_.count * size;
-      // Each rank begins with another input, because many readers of the same memory would slow each other
-      // down.
-      for (Rank i = 0; i < group_.ranks(); ++i) {
-        const Rank r = (group_.rank() + i) % group_.ranks();
-        simd::copy(output + block * static_cast<std::size_t>(r),
-                   input_of(r) + block * static_cast<std::size_t>(group_.rank()), block);
-      }
+    case Collective::gather: {  // each rank writes its own block, so that all of them copy at the same time
+      std::byte* const to = output_of(call_.root) + call_.block_start(group_.rank()) * size;
+      if (to != call_.input) simd::copy_shared(to, call_.input, call_.count * size);
       return;
     }
+    case Collective::alltoall:
+    case Collective::alltoallv:
+    case Collective::scatter: return read_blocks_directly();
     default: schedule::fail_without_backend(call_.collective);
   }
 }

@@ -41,8 +41,9 @@ namespace tutti::collectives::shm {
 /// safe, because only the owner reads the contribution that was there.
 ///
 /// Collectives that only copy skip reduce. Those in which a rank sums everything it needs by itself skip
-/// gather, and their reduce raises `consumed`. This class decides *when* a step may run; StagedCollective
-/// knows *what* it copies. No final barrier is needed, since peers never see the caller's buffers.
+/// gather, and their reduce raises `consumed`. A rank waits only for the `staged` of those whose buffers it
+/// reads. This class decides *when* a step may run; StagedCollective knows *what* it copies. No final barrier
+/// is needed, since peers never see the caller's buffers.
 ///
 /// Invariants:
 /// - No output is written before all signatures have matched.
@@ -57,8 +58,14 @@ class SharedMemoryOperation final : public Operation {
                         std::uint32_t sequence, const transport::Signature& signature);
   ~SharedMemoryOperation() override;
 
+  /// Copies the counts of the call, so that the caller may destroy them.
+  void keep_counts();
+
   /// Continues where try_short_call() has stopped. Must be called before advance().
-  void skip_announcement() { phase_ = Phase::arriving; }
+  void skip_announcement() {
+    first_chunk_ = group_.chunks;
+    phase_ = Phase::arriving;
+  }
 
   Status advance() override;
   std::string describe() const override;
@@ -72,9 +79,7 @@ class SharedMemoryOperation final : public Operation {
   /// for inputs_ready(), and `leaving` until no rank accesses the buffers of others.
   enum class Phase : std::uint8_t { queued, arriving, staging, direct, leaving, done };
 
-  bool fits_in_slot() const {
-    return chunks_.total_bytes() <= thresholds_.slot_bytes && chunks_.count() <= 1;
-  }
+  bool is_uneven() const { return call_.collective == schedule::Collective::alltoallv; }
 
   bool is_allreduce_of_two() const {
     return call_.collective == schedule::Collective::allreduce && group_.ranks() == 2;
@@ -84,6 +89,7 @@ class SharedMemoryOperation final : public Operation {
   void enter();
   bool all_arrived();
   void choose_path();
+  void compare_counts();
 
   /// The memory of this rank that others read and write. A span is empty if they do not access that buffer.
   struct SharedBuffers {
@@ -97,6 +103,7 @@ class SharedMemoryOperation final : public Operation {
     SymmetricOffset output = 0;
   };
 
+  bool is_source(Rank rank) const;
   SharedBuffers touched_by_peers() const;
   bool prefers_direct_access() const;
   void find_addresses();
@@ -105,8 +112,8 @@ class SharedMemoryOperation final : public Operation {
   bool inputs_ready();
   bool all_symmetric() const;
   void throw_if_peer_failed();
-  void run_in_slots();
   void run_directly();
+  void read_blocks_directly();
   void note_staged();
   BufferAddresses addresses_of(Rank rank) const;
   const std::byte* input_of(Rank rank);
@@ -124,6 +131,8 @@ class SharedMemoryOperation final : public Operation {
 
   /// Whether this counter is at least `value` on all other ranks. `seen` caches the values last read.
   bool all_reached(PaddedCounter Control::*member, std::vector<std::uint64_t>& seen, std::uint64_t value);
+  /// Whether all ranks from which this one reads a chunk of this operation have staged it.
+  bool is_staged(std::uint64_t chunk);
   /// Whether one counter is at least `wanted`. If not, remembers what the operation waits for.
   bool reached(Rank rank, const std::atomic<std::uint64_t>& value, std::uint64_t wanted);
   bool blocked(Rank rank, const std::atomic<std::uint64_t>& value, std::uint64_t wanted);
@@ -142,7 +151,7 @@ class SharedMemoryOperation final : public Operation {
 
   Group& group_;
   const SizeThresholds& thresholds_;
-  std::vector<std::size_t> counts_;  ///< copy of Call::counts, which the caller may destroy
+  std::vector<std::size_t> counts_;  ///< see keep_counts()
   Call call_;
   const std::uint32_t sequence_;
   const transport::Signature signature_;

@@ -2,9 +2,7 @@
 
 #include <algorithm>
 #include <array>
-#include <cstring>
 
-#include "base/bits.hpp"
 #include "simd/simd.hpp"
 
 namespace tutti::collectives::shm {
@@ -12,9 +10,6 @@ namespace tutti::collectives::shm {
 using schedule::Collective;
 
 namespace {
-
-/// A multiple of this many elements fills whole cache lines for every type.
-constexpr std::size_t line_elements = 64;
 
 /// Bytes that are reduced at a time before they are written past the caches. They fit into the L1 cache.
 constexpr std::size_t stream_block = 8192;
@@ -45,13 +40,6 @@ void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const
                     count, call.divisor(contributions.size()), outputs.subspan(1));
 }
 
-Part slice_of(std::size_t elements, Rank rank, Rank ranks) {
-  std::size_t size = base::ceil_div(elements, static_cast<std::size_t>(ranks));
-  size = base::ceil_div(size, line_elements) * line_elements;
-  const std::size_t first = std::min(elements, size * static_cast<std::size_t>(rank));
-  return {first, std::min(elements - first, size)};
-}
-
 StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
                                    const SizeThresholds& thresholds)
     : call_(call),
@@ -59,45 +47,79 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
       ranks_(ranks),
       staged_type_(call.prescale == 1.0 ? call.type : simd::accumulator(call.type, call.op)),
       scaled_(call.prescale != 1.0),
-      streams_(call.input != call.output && thresholds.streams(call.count * call.element_bytes(), ranks)) {
+      streams_(call.input != call.output &&
+               thresholds.streams(call.output_count(rank, ranks) * call.element_bytes(), ranks)),
+      chunk_bytes_(buffer_bytes) {
   const Collective c = call.collective;
   reduces_ = schedule::is_reduction(c);
   const bool converts = simd::accumulator(call.type, call.op) != call.type;
   // The result of a slice replaces a contribution in a staging buffer, so both must have the
-  // same type.
+  // same type. In a reduce of two ranks, slices would make the data travel both ways.
   sliced_ = !thresholds.is_flat(call.count * call.element_bytes(), ranks, converts) && !scaled_ &&
-            !call.partial_output && (c == Collective::allreduce || c == Collective::reduce);
+            !call.partial_output && (c == Collective::allreduce || (c == Collective::reduce && ranks > 2));
   gathers_ = sliced_ || !reduces_;
-  // In these calls, each of two ranks stages its data in the same cache lines that it has read before.
-  const bool overwrites_read_lines =
-      c == Collective::allgather || c == Collective::alltoall || (c == Collective::allreduce && !sliced_);
-  uses_memcpy_ = ranks == 2 && thresholds.memcpy_of_two && overwrites_read_lines;
-  std::size_t blocks = schedule::properties_of(c).input_by_rank ? static_cast<std::size_t>(ranks) : 1;
-  if (c == Collective::reduce_scatter)
-    blocks -= static_cast<std::size_t>(std::ranges::count(call.counts, 0U));
-  if (c == Collective::alltoall) blocks = std::max<std::size_t>(1, blocks - 1);  // all but its own
-  std::size_t longest = call.count;
-  if (!call.counts.empty()) longest = *std::max_element(call.counts.begin(), call.counts.end());
-  const std::size_t bytes = size_of(staged_type_) * blocks;
-  total_bytes_ = longest * bytes;
-  if (total_bytes_ <= buffer_bytes) {
-    chunk_elements_ = longest;
-    chunk_count_ = longest == 0 ? 0 : 1;
-    return;
+  skips_own_block_ = c == Collective::reduce_scatter && call.counts.empty() && !scaled_ && ranks > 1;
+  std::size_t elements = call.counts.empty() ? call.count : std::ranges::max(call.counts);
+  std::size_t element_bytes = size_of(staged_type_);
+  if (BlockStream::is_used_by(c)) {
+    elements = stream_.emplace(call, rank, ranks, thresholds.slot_bytes).length(rank);
+    element_bytes = 1;
+  } else if (c == Collective::reduce_scatter) {
+    element_bytes *=
+        static_cast<std::size_t>(ranks - std::ranges::count(call.counts, 0U) - (skips_own_block_ ? 1 : 0));
   }
-  const std::size_t max_count = std::max<std::size_t>(1, buffer_bytes / bytes);
-  chunk_count_ = base::ceil_div(longest, max_count);
-  // Chunks have equal sizes, so that no rank waits for a long one. Long chunks are multiples of cache lines.
-  chunk_elements_ = std::min(
-      max_count, base::ceil_div(base::ceil_div(longest, chunk_count_), line_elements) * line_elements);
-  chunk_count_ = base::ceil_div(longest, chunk_elements_);
+  total_bytes_ = elements * element_bytes;
+  if (schedule::properties_of(c).rooted && !sliced_)
+    chunk_bytes_ = std::min(chunk_bytes_, thresholds.one_way_chunk(total_bytes_));
+  chunking_ = Chunking(elements, element_bytes, chunk_bytes_);
+  // A rank with an empty stream may still have to copy its own block.
+  chunk_count_ = std::max<std::uint64_t>(chunking_.count(), stream_ ? 1 : 0);
+  fits_in_slot_ = c == Collective::alltoallv ? stream_->is_announced(rank)
+                                             : total_bytes_ <= thresholds.slot_bytes && chunk_count_ <= 1;
 }
 
-// The first chunk is at the end of the caller's array. Programs write their input from its beginning, so its
-// end is most likely still in the cache.
-Part StagedCollective::part(std::uint64_t chunk, std::size_t elements) const {
-  const std::size_t first = std::min<std::size_t>(elements, (chunk_count_ - 1 - chunk) * chunk_elements_);
-  return {first, std::min(elements - first, chunk_elements_)};
+bool StagedCollective::read_announcements(std::span<ArrivalSlot* const> slots) {
+  if (!stream_->read_announcements(slots)) return false;
+  chunk_count_ = 1;
+  for (Rank r = 0; r < ranks_; ++r) {
+    if (stream_->is_announced(r)) continue;
+    fits_in_slot_ = false;
+    chunk_count_ = std::max(chunk_count_, Chunking(stream_->length(r), 1, chunk_bytes_).count());
+  }
+  return true;
+}
+
+bool StagedCollective::writes(Rank rank) const {
+  switch (call_.collective) {
+    case Collective::broadcast:
+    case Collective::scatter: return rank == call_.root;
+    case Collective::gather: return rank != call_.root;
+    case Collective::reduce: return sliced_ || scaled_ || rank != call_.root;
+    case Collective::alltoallv: return !stream_->is_announced(rank);
+    default: return true;
+  }
+}
+
+bool StagedCollective::reads_from(Rank rank, std::uint64_t chunk) const {
+  if (!writes(rank)) return false;
+  if (stream_) return common_part(staged_part(rank, chunk), stream_->range_in(rank)).count > 0;
+  const bool only_root_reads =
+      call_.collective == Collective::gather || (call_.collective == Collective::reduce && !sliced_);
+  return rank_ == call_.root || !only_root_reads;
+}
+
+/// The range of a rank's stream that is in a chunk.
+Part StagedCollective::staged_part(Rank sender, std::uint64_t chunk) const {
+  const std::size_t length = stream_->length(sender);
+  return (length == total_bytes_ ? chunking_ : Chunking(length, 1, chunk_bytes_)).part(chunk, length);
+}
+
+/// The elements of a chunk in the blocks of a reduce_scatter that precede `block`.
+std::size_t StagedCollective::staged_before(Rank block, std::uint64_t chunk) const {
+  if (call_.counts.empty()) return part(chunk, call_.count).count * static_cast<std::size_t>(block);
+  std::size_t elements = 0;
+  for (Rank r = 0; r < block; ++r) elements += part(chunk, call_.block_count(r)).count;
+  return elements;
 }
 
 /// Copies elements of the input to a staging buffer and scales them if the call requires that.
@@ -106,23 +128,19 @@ void StagedCollective::copy_to_staging(std::byte* buffer, std::size_t first, std
   if (count == 0) return;
   if (scaled_) {
     simd::scale(call_.type, call_.op, {buffer, staged_type_}, {from, call_.type}, count, call_.prescale);
-  } else if (uses_memcpy_) {
-    std::memcpy(buffer, from, count * call_.element_bytes());
   } else {
-    simd::copy(buffer, from, count * call_.element_bytes());
+    simd::copy_shared(buffer, from, count * call_.element_bytes());
   }
 }
 
 void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
+  if (!writes()) return;
+  if (stream_) return stream_->write(staged_part(rank_, chunk), own_buffer);
   switch (call_.collective) {
     case Collective::broadcast:
-      if (rank_ != call_.root) return;
-      [[fallthrough]];
     case Collective::allreduce:
     case Collective::reduce: {
       const Part p = part(chunk, call_.count);
-      const bool is_only_reader = call_.collective == Collective::reduce && rank_ == call_.root;
-      if (!sliced_ && !scaled_ && is_only_reader) return;
       if (!sliced_) return copy_to_staging(own_buffer, p.first, p.count);
       // The other ranks do not read the slice that this rank reduces, so it is not copied.
       const Part own = slice_of(p.count, rank_, ranks_);
@@ -131,17 +149,10 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
       copy_to_staging(own_buffer + behind * size_of(staged_type_), p.first + behind, p.count - behind);
       return;
     }
+    case Collective::gather:
     case Collective::allgather: {
       const Part p = part(chunk, call_.block_count(rank_));
       copy_to_staging(own_buffer, p.first, p.count);
-      return;
-    }
-    case Collective::alltoall: {
-      const Part p = part(chunk, call_.count);
-      for (Rank i = 1; i < ranks_; ++i) {
-        copy_to_staging(own_buffer + p.count * size_of(staged_type_) * static_cast<std::size_t>(i - 1),
-                        call_.block_start((rank_ + i) % ranks_) + p.first, p.count);
-      }
       return;
     }
     case Collective::reduce_scatter: {
@@ -149,7 +160,7 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
       for (Rank r = 0; r < ranks_; ++r) {
         const Part p = part(chunk, call_.block_count(r));
         if (r != rank_ || scaled_) copy_to_staging(own_buffer, block_start + p.first, p.count);
-        own_buffer += p.count * size_of(staged_type_);
+        if (r != rank_ || !skips_own_block_) own_buffer += p.count * size_of(staged_type_);
         block_start += call_.block_count(r);
       }
       return;
@@ -190,11 +201,11 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
   if (!sliced_) {
     if (!wanted || p.count == 0) return;
     const Rank block = call_.collective == Collective::reduce_scatter ? rank_ : 0;
-    std::size_t staged_before = 0;
-    for (Rank r = 0; r < block; ++r) staged_before += part(chunk, call_.block_count(r)).count;
-    reduce_to(std::array<void*, 1>{output + p.first * size}, call_,
-              contributions(staging_buffers, staged_before, call_.block_start(block) + p.first, scratch),
-              staged_type_, p.count, streams_);
+    const std::span<const void*> sources = contributions(staging_buffers, staged_before(block, chunk),
+                                                         call_.block_start(block) + p.first, scratch);
+    for (const void*& source : sources.first(skips_own_block_ ? static_cast<std::size_t>(rank_) : 0))
+      source = static_cast<const std::byte*>(source) - p.count * size_of(staged_type_);
+    reduce_to(std::array<void*, 1>{output + p.first * size}, call_, sources, staged_type_, p.count, streams_);
     return;
   }
   // Other ranks read the result from the staging buffer next, so it must stay in the cache.
@@ -209,12 +220,37 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
 
 /// Copies a result to the output. Large results bypass the caches, because they would not fit anyway.
 void StagedCollective::copy_to_output(std::byte* to, const std::byte* from, std::size_t bytes) const {
-  if (!streams_) return simd::copy(to, from, bytes);
+  if (!streams_) return simd::copy_shared(to, from, bytes);
   simd::copy_nontemporal(to, from, bytes);
   simd::flush_nontemporal();
 }
 
+void StagedCollective::gather_blocks(std::uint64_t chunk, std::span<std::byte* const> staging_buffers) const {
+  stream_->for_each_block([&](Rank sender, std::span<std::byte> block) {
+    if (block.empty()) return;
+    if (sender == rank_) {
+      const std::byte* const own =
+          static_cast<const std::byte*>(call_.input) + stream_->offset_in_input(rank_);
+      const Part p = chunk_count_ == 1 ? Part{0, block.size()}
+                                       : slice_of(block.size(), chunk_count_ - 1 - chunk, chunk_count_);
+      if (own != block.data()) copy_to_output(block.data() + p.first, own + p.first, p.count);
+      return;
+    }
+    const Part range = stream_->range_in(sender);
+    if (stream_->is_announced(sender)) {
+      if (chunk == 0)
+        simd::copy_shared(block.data(), stream_->announced_stream(sender) + range.first, range.count);
+      return;
+    }
+    const Part staged = staged_part(sender, chunk);
+    if (const Part p = common_part(staged, range); p.count > 0)
+      copy_to_output(block.data() + (p.first - range.first),
+                     staging_buffers[static_cast<std::size_t>(sender)] + (p.first - staged.first), p.count);
+  });
+}
+
 void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> staging_buffers) const {
+  if (stream_) return gather_blocks(chunk, staging_buffers);
   auto* output = static_cast<std::byte*>(call_.output);
   const std::size_t size = call_.element_bytes();
   switch (call_.collective) {
@@ -238,18 +274,9 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
                      p.count * size);
       return;
     }
-    case Collective::alltoall:
-      for (Rank i = 0; i < ranks_; ++i) {
-        const Rank r = (rank_ + i) % ranks_;
-        const Part p = part(chunk, call_.count);
-        // The block for the rank d after the sender is number d - 1 in its staging buffer.
-        const auto distance = static_cast<std::size_t>(ranks_ - i);
-        const std::byte* const from =
-            r == rank_ ? static_cast<const std::byte*>(call_.input) + (call_.block_start(r) + p.first) * size
-                       : staging_buffers[static_cast<std::size_t>(r)] + p.count * size * (distance - 1);
-        copy_to_output(output + (call_.block_start(r) + p.first) * size, from, p.count * size);
-      }
-      return;
+    case Collective::gather:
+      if (rank_ != call_.root) return;
+      [[fallthrough]];
     case Collective::allgather:
       for (Rank i = 0; i < ranks_; ++i) {
         const Rank r = (rank_ + i) % ranks_;

@@ -2,22 +2,15 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 
 #include "collectives/call.hpp"
+#include "collectives/shm/block_stream.hpp"
+#include "collectives/shm/chunking.hpp"
 #include "collectives/thresholds.hpp"
 
 namespace tutti::collectives::shm {
-
-/// A range of `count` elements that begins at index `first`.
-struct Part {
-  std::size_t first = 0;
-  std::size_t count = 0;
-};
-
-/// The slice of a buffer that a rank reduces for all others. Slices begin at multiples of 64 elements, so
-/// that ranks do not write to the same cache line.
-Part slice_of(std::size_t elements, Rank rank, Rank ranks);
 
 /// Combines `count` elements from every rank with the op of `call`, and writes the result to each of
 /// `outputs`. If `streams` is true, it uses non-temporal stores and advances the pointers in `contributions`.
@@ -40,10 +33,24 @@ class StagedCollective {
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunk_count_; }
 
-  /// Returns the index range of chunk number `chunk` in an array of length `elements`. Chunks are numbered
-  /// from the end of the array to its start. If ranks contribute arrays of different lengths, the range can
-  /// be empty for the shorter ones.
-  Part part(std::uint64_t chunk, std::size_t elements) const;
+  /// Returns the index range of a chunk in an array of length `elements`; see Chunking::part().
+  Part part(std::uint64_t chunk, std::size_t elements) const { return chunking_.part(chunk, elements); }
+
+  /// Whether the contributions travel with the announcements.
+  bool fits_in_slot() const { return fits_in_slot_; }
+
+  /// Whether this rank stages anything, and whether it reads a chunk of another rank. In a call with a root,
+  /// the data flows one way, and no rank has to wait for the counters of the other way.
+  bool writes() const { return writes(rank_); }
+
+  bool reads_from(Rank rank, std::uint64_t chunk) const;
+
+  /// The blocks of an alltoall, an alltoallv or a scatter.
+  const BlockStream& stream() const { return *stream_; }
+
+  /// Returns whether the announced counts of an alltoallv agree. Until then, count() and fits_in_slot()
+  /// consider only this rank's input.
+  bool read_announcements(std::span<ArrivalSlot* const> slots);
 
   /// Whether gather() must be called.
   bool needs_gather() const { return gathers_; }
@@ -61,10 +68,24 @@ class StagedCollective {
               std::span<const void*> scratch) const;
   void gather(std::uint64_t chunk, std::span<std::byte* const> staging_buffers) const;
 
+  /// These replace the three steps if fits_in_slot(). `payloads` are those of the slots of all ranks.
+  void write_slot(std::span<std::byte* const> payloads) const {
+    if (chunk_count_ > 0) stage(0, payloads[static_cast<std::size_t>(rank_)]);
+  }
+
+  void read_slots(std::span<std::byte* const> payloads, std::span<const void*> scratch) const {
+    if (chunk_count_ > 0 && reduces_) reduce(0, payloads, scratch);
+    if (chunk_count_ > 0 && gathers_) gather(0, payloads);
+  }
+
   /// The staging buffer in which `owner` stores the result of its slice, at the position of that slice.
   std::byte* result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const;
 
  private:
+  bool writes(Rank rank) const;
+  Part staged_part(Rank sender, std::uint64_t chunk) const;
+  std::size_t staged_before(Rank block, std::uint64_t chunk) const;
+  void gather_blocks(std::uint64_t chunk, std::span<std::byte* const> staging_buffers) const;
   void copy_to_staging(std::byte* buffer, std::size_t first, std::size_t count) const;
   std::span<const void*> contributions(std::span<std::byte* const> staging_buffers, std::size_t buffer_offset,
                                        std::size_t input_offset, std::span<const void*> scratch) const;
@@ -75,13 +96,16 @@ class StagedCollective {
   Rank ranks_;
   DType staged_type_;
   bool scaled_;
-  bool streams_;              ///< whether writes to the output bypass the CPU caches
-  bool uses_memcpy_ = false;  ///< see SizeThresholds::memcpy_of_two
-  bool sliced_ = false;       ///< whether each rank reduces only one slice of an allreduce or reduce
+  bool streams_;         ///< whether writes to the output bypass the CPU caches
+  bool sliced_ = false;  ///< whether each rank reduces only one slice of an allreduce or reduce
   bool gathers_ = false;
   bool reduces_ = false;
-  /// The elements of a chunk. For reduce_scatter and allgather, these are the elements of one rank's block.
-  std::size_t chunk_elements_ = 0;
+  bool fits_in_slot_ = false;
+  bool skips_own_block_ = false;  ///< whether a reduce_scatter leaves no gap for the block that is not staged
+  std::optional<BlockStream> stream_;
+  std::size_t chunk_bytes_;
+  /// Divides the bytes of the stream if there is one, and otherwise the elements of the longest block.
+  Chunking chunking_;
   std::uint64_t chunk_count_ = 0;
   std::size_t total_bytes_ = 0;
 };

@@ -19,10 +19,10 @@ class LimitedFactory final : public transport::SharedMemoryFactory {
  public:
   explicit LimitedFactory(std::size_t most) : most_(most) {}
 
-  std::shared_ptr<transport::SharedMemory> allocate(const transport::LocalRank& place,
-                                                    std::size_t part_bytes) override {
-    if (part_bytes > most_) throw SystemError("no memory left on this node");
-    return threads_->allocate(place, part_bytes);
+  std::shared_ptr<transport::SharedMemory> allocate(const transport::LocalRank& place, std::size_t part_bytes,
+                                                    std::size_t unreserved_bytes) override {
+    if (part_bytes - unreserved_bytes > most_) throw SystemError("no memory left on this node");
+    return threads_->allocate(place, part_bytes, unreserved_bytes);
   }
 
  private:

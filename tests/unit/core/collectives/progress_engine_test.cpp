@@ -102,6 +102,25 @@ TEST_CASE("the background thread completes operations that nobody waits for") {
   CHECK_NOTHROW(ProgressEngine::wait(*pending));
 }
 
+TEST_CASE("the background thread finds an operation of a program that used to wait at once") {
+  const auto progress = make_progress(ProgressMode::background_thread);
+  // The thread is either dozing or, after the longer pause, asleep.
+  for (const Seconds pause : {Seconds(0), Seconds(0.005), Seconds(0.3)}) {
+    for (const AddOptions::By by : {AddOptions::By::caller, AddOptions::By::next_pass}) {
+      while (!progress->habit().waits_at_once())
+        ProgressEngine::wait(*progress->add(std::make_unique<Countdown>(3), Seconds(0), {.by = by}));
+      std::this_thread::sleep_for(pause);
+      for (int call = 0; call < 7; ++call) {  // one in seven is timed
+        const auto pending = progress->add(std::make_unique<Countdown>(1000), Seconds(0), {.by = by});
+        std::this_thread::sleep_for(Seconds(0.001));
+        while (!pending->finished()) std::this_thread::sleep_for(Seconds(0.001));
+        ProgressEngine::wait(*pending);
+      }
+      CHECK_FALSE(progress->habit().waits_at_once());
+    }
+  }
+}
+
 TEST_CASE("the error of an operation is thrown by wait()") {
   for (const auto unattended : {ProgressMode::inside_calls, ProgressMode::background_thread}) {
     const auto progress = make_progress(unattended);

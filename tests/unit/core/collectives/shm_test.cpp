@@ -63,8 +63,8 @@ TEST_CASE("a symmetric offset refers to the same place on every rank, and is 0 o
   const transport::LocalRank alone{
       .rank = 0, .ranks = 1, .gather = [](const transport::SetupRecord& r) { return std::vector{r}; }};
   shm::SymmetricHeap heap(0, 1);
-  std::byte* const first = heap.add(memory_factory->allocate(alone, 8192));
-  std::byte* const second = heap.add(memory_factory->allocate(alone, 12288));
+  std::byte* const first = heap.add(memory_factory->allocate(alone, 8192, 0));
+  std::byte* const second = heap.add(memory_factory->allocate(alone, 12288, 0));
   const shm::SymmetricOffset word = heap.offset_of(second + 100, 8000);
   CHECK(word != 0);
   CHECK(heap.at(word, 0) == second + 100);

@@ -77,7 +77,7 @@ TEST_CASE("a short allreduce completes without spinning if the other rank has ar
     const collectives::Call call{
         .input = &contribution, .output = &sums[rank], .count = 1, .type = DType::i32};
     if (rank == 1) first_has_tried.wait();
-    completed[rank] = collectives::shm::try_short_call(group, call, collectives::signature_of(call), 0);
+    completed[rank] = collectives::shm::try_short_call(group, {}, call, collectives::signature_of(call), 0);
     if (rank == 0) first_has_tried.count_down();
   });
   CHECK(completed == std::array{false, true});

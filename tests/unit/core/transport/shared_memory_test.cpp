@@ -26,7 +26,7 @@ TEST_CASE("processes share memory that is zeroed and has no name in the file sys
   const int failed = run_node(
       4,
       [](const LocalRank& place) {
-        const auto memory = make_process_memory_factory(0)->allocate(place, 8192);
+        const auto memory = make_process_memory_factory(0)->allocate(place, 8192, 0);
         auto* const words = reinterpret_cast<volatile std::uint64_t*>(memory->data());
         bool good = memory->bytes() == 4 * 8192;
         for (std::size_t i = 0; i < memory->bytes() / 8; ++i) good = good && words[i] == 0;
@@ -49,7 +49,7 @@ TEST_CASE("if there is too little memory, the error on every rank contains the r
       3,
       [](const LocalRank& place) {
         try {
-          make_process_memory_factory(20'000)->allocate(place, 8192);
+          make_process_memory_factory(20'000)->allocate(place, 8192, 0);
         } catch (const SystemError& error) {
           const std::string text = error.what();
           return text.find("24576 bytes") != text.npos && text.find("20000") != text.npos;
@@ -82,7 +82,7 @@ TEST_CASE("a peer that claims to be rank 0 of the node gets no other file or mem
                             if (++gathers == 2) offer.copy(of_peer.data(), of_peer.size() - 1);
                             return std::vector{of_peer, own};
                           }};
-    CHECK_THROWS_WITH(make_process_memory_factory(0)->allocate(place, part_bytes),
+    CHECK_THROWS_WITH(make_process_memory_factory(0)->allocate(place, part_bytes, 0),
                       ContainsSubstring("cannot open the shared memory of rank 0"));
   }
   for (const Descriptor* const file : {&notes, &of_other_job}) {

@@ -1,0 +1,162 @@
+// The part of Mailbox that receives messages.
+#include <algorithm>
+#include <utility>
+
+#include "base/error.hpp"
+#include "base/wait.hpp"
+#include "collectives/mailbox/mailbox.hpp"
+
+namespace tutti::collectives {
+namespace {
+
+/// The most parts that one pass takes from the inbox, so that other operations are not held up.
+constexpr std::uint32_t parts_per_pass = 64;
+
+}  // namespace
+
+void Mailbox::receive(const MessageCall& call, std::span<std::byte> data, const Envelope& envelope) {
+  ReceiveRequest request(*this, call, data, envelope);
+  const bool is_local = call.peer ? inbox_of(*call.peer) != nullptr : !uses_transport_;
+  // A brief wait without the lock lets a short message bypass the matcher.
+  std::uint32_t spins = is_local && is_quiet_.load(std::memory_order_acquire) ? progress_->spins() / 8 : 0;
+  for (; spins > 0 && inbox_->peek() == nullptr; --spins) base::pause_processor();
+  {
+    const base::Lock lock(progress_->lock());
+    if (is_local && take_directly(request)) return;
+    post(request);
+  }
+  wait_in_call(request);
+}
+
+/// Completes a receive that is not posted, if its whole message is the next part in the inbox, and no other
+/// receive or message could come first.
+bool Mailbox::take_directly(ReceiveRequest& request) {
+  inbox_->prepare();
+  const bool is_quiet = open_.empty() && !matcher_.has_messages();
+  is_quiet_.store(is_quiet, std::memory_order_release);
+  const shm::Inbox::Cell* const part = is_quiet ? inbox_->peek() : nullptr;
+  if (part == nullptr || part->bytes != part->message_bytes || part->tag != request.tag) return false;
+  const Rank from = node_ranks_[part->sender];
+  if (from != request.from.value_or(from) || !request.accepts(part->bytes)) return false;
+  transport().note_message_beside(from, part->bytes, /*is_send=*/false);
+  request.envelope.fill(from, part->bytes);
+  inbox_->take(*part, request.data.data());
+  inbox_->wake_sleepers();
+  return true;
+}
+
+std::shared_ptr<Awaitable> Mailbox::start_receive(const MessageCall& call, std::span<std::byte> data,
+                                                  const Envelope& envelope) {
+  progress_->habit().note_return();
+  auto request = std::make_shared<ReceiveRequest>(*this, call, data, envelope);
+  request->mailbox_owner = shared_from_this();
+  {
+    const base::Lock lock(progress_->lock());
+    if (std::exchange(last_buffer_, data.data()) == data.data() && !data.empty()) {
+      const std::shared_ptr<ReceiveRequest> last = last_started_.lock();
+      if (last && !last->is_reported) Matcher::supersede(*last);
+    }
+    last_started_ = request;
+    post(*request);
+  }
+  try {
+    if (!request->is_finished) progress_->hand_over();
+  } catch (...) {  // the thread could not be started
+    release(*request);
+    throw;
+  }
+  return request;
+}
+
+void Mailbox::post(ReceiveRequest& request) {
+  if (inbox_ != nullptr) inbox_->prepare();
+  open(request);
+  if (std::exception_ptr error = progress_->error_of([&] { matcher_.post(request); }))
+    return finish(request, std::move(error));
+  collect(/*empties_inbox=*/false);
+}
+
+/// Takes the messages that have arrived, and finishes their receives.
+bool Mailbox::collect(bool empties_inbox) {
+  bool progressed = false;
+  const std::exception_ptr error = progress_->error_of([&] {
+    try {
+      progressed = inbox_ != nullptr && read_inbox(empties_inbox, parts_per_pass);
+      if (uses_transport_ || inbox_->has_detours()) read_transport();
+    } catch (const std::bad_alloc&) {
+      base::fail<SystemError>("{} has no memory for a message that is arriving; free some, and receive again",
+                              transport().describe(transport().rank()));
+    }
+  });
+  progressed = finish_receives() || progressed;
+  if (error) fail_waiting_receives(error);
+  return progressed;
+}
+
+void Mailbox::read_transport() {
+  while (taken_ || (taken_ = transport().take_message())) {
+    const Rank from = taken_->peer;
+    const bool is_detour = inbox_of(from) != nullptr;
+    if (is_detour) read_inbox(/*empties_inbox=*/true, inbox_->capacity());
+    transport::UserMessage message = *std::exchange(taken_, std::nullopt);
+    if (is_detour) inbox_->count_detour(neighbor(from).member, -1);
+    if (is_detour && message.bytes > 0 && std::exchange(neighbor(from).missing_bytes, 0) == message.bytes) {
+      if (std::byte* const rest = matcher_.next_bytes(from))
+        std::copy_n(message.data.get(), message.bytes, rest);
+      matcher_.note_arrived(from, message.bytes);
+    } else {
+      matcher_.add(std::move(message));
+    }
+  }
+}
+
+bool Mailbox::read_inbox(bool empties_inbox, std::uint32_t most_parts) {
+  std::uint32_t parts = 0;
+  for (; parts < most_parts && (empties_inbox || matcher_.is_waiting()); ++parts) {
+    const shm::Inbox::Cell* const part = inbox_->peek();
+    if (part == nullptr) break;
+    const Rank from = node_ranks_[part->sender];
+    const std::size_t bytes = part->bytes;
+    if (part->is_first) {
+      matcher_.begin(from, part->tag, part->message_bytes);
+      neighbor(from).missing_bytes = part->message_bytes;
+      transport().note_message_beside(from, part->message_bytes, /*is_send=*/false);
+    }
+    neighbor(from).missing_bytes -= bytes;
+    inbox_->take(*part, matcher_.next_bytes(from));
+    matcher_.note_arrived(from, bytes);
+  }
+  if (parts > 0) inbox_->wake_sleepers();
+  return parts > 0;
+}
+
+bool Mailbox::finish_receives() {
+  bool has_finished = false;
+  while (PostedReceive* const complete = matcher_.take_complete()) {
+    auto& request = static_cast<ReceiveRequest&>(*complete);
+    const Message& message = *request.message;
+    request.envelope.fill(message.from, message.bytes);
+    std::exception_ptr error;
+    if (!request.accepts(message.bytes)) {
+      const std::string text =
+          fmt::format("{}: {} sent {} bytes; send and receive a message with the same size",
+                      describe(request.call, transport()), transport().describe(message.from), message.bytes);
+      unseen_->record(text);  // unlike a timeout, this affects the exit status
+      error = std::make_exception_ptr(MismatchError(text));
+    }
+    finish(request, std::move(error));
+    has_finished = true;
+  }
+  return has_finished;
+}
+
+void Mailbox::release(ReceiveRequest& request) {
+  const base::Lock lock(progress_->lock());
+  if (is_closed_) return;
+  if (request.index || request.message) withdraw(request);
+  if (request.index) remove(request);
+  request.is_reported = true;
+  finish_receives();
+}
+
+}  // namespace tutti::collectives

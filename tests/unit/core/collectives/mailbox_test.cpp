@@ -1,0 +1,278 @@
+// Tests point-to-point messages between ranks that share memory.
+#include <algorithm>
+#include <array>
+#include <atomic>
+#include <cstdint>
+#include <functional>
+#include <numeric>
+#include <optional>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "base/error.hpp"
+#include "collectives/communicator/state.hpp"
+#include "support/catch.hpp"
+#include "support/local.hpp"
+#include "unit/core/session/exchanges.hpp"
+
+using namespace tutti;
+
+namespace {
+
+/// Far more than an inbox of these tests holds.
+constexpr std::size_t long_count = 50'000;
+
+std::vector<int> numbers(std::size_t count, int first) {
+  std::vector<int> values(count);
+  std::iota(values.begin(), values.end(), first);
+  return values;
+}
+
+LocalOptions with_small_inboxes(bool has_thread = false) {
+  LocalOptions options{.shared_memory = true, .background_thread = has_thread};
+  options.core.shm_chunk_bytes = 4096;
+  options.core.timeout = Seconds(120);
+  return options;
+}
+
+/// Runs `body` with and without a background thread.
+void run_with_inboxes(Rank ranks, const std::function<void(Communicator&)>& body) {
+  for (const bool has_thread : {false, true}) run_local(ranks, with_small_inboxes(has_thread), body);
+}
+
+void receive_numbers(Communicator& group, std::size_t count, int first, std::optional<Rank> from) {
+  std::vector<int> data(count);
+  group.receive(data, from);
+  base::require(data == numbers(count, first), "the {} numbers from {} on are wrong", count, first);
+}
+
+/// Leaves the start of a message in the receiver's inbox. Without a background thread, the rest stays queued.
+void begin_message(Communicator& group, const std::vector<int>& data, Rank to) {
+  try {
+    group.send(data, to, 0, 1e-6);
+  } catch (const TimeoutError&) {
+    return;
+  }
+  base::fail<Error>("the whole message has fitted into the inbox");
+}
+
+void await_flag(const std::atomic<bool>& flag) {
+  while (!flag) std::this_thread::sleep_for(Seconds(1e-3));
+}
+
+}  // namespace
+
+TEST_CASE("messages within a node bypass the transport, and count as traffic") {
+  for (const std::vector<std::int32_t>& nodes : {std::vector{0, 0, 0, 0}, {0, 1, 0, 1}, {0, 0, 0, 1}}) {
+    LocalOptions options = with_small_inboxes(/*has_thread=*/true);
+    options.nodes = nodes;
+    run_local(4, options, [&](Communicator& group) {
+      transport::Transport& transport = collectives::state_of(group).transport();
+      for (Rank distance = 1; distance < 4; ++distance) {
+        const Rank to = (group.rank() + distance) % 4;
+        const std::uint64_t before = group.traffic().bytes;
+        const std::uint64_t in_transport = transport.traffic().bytes;
+        Work sent = group.send_async(numbers(1000, to), to);
+        receive_numbers(group, 1000, group.rank(), (group.rank() + 4 - distance) % 4);
+        sent.wait();
+        base::require(group.traffic().bytes - before == 4000, "the message was not counted");
+        base::require((transport.traffic().bytes - in_transport < 4000) ==
+                          (group.node_of(to) == group.node_of(group.rank())),
+                      "the message to rank {} took the wrong way", to);
+      }
+      group.barrier();
+      const std::string wrong = wrong_exchange(group);
+      base::require(wrong.empty(), "{}", wrong);
+    });
+  }
+}
+
+TEST_CASE("all ranks can send to each other before any of them receives") {
+  for (const Rank ranks : {2, 5}) {
+    run_with_inboxes(ranks, [](Communicator& group) {
+      for (const std::size_t count :
+           {std::size_t{0}, std::size_t{8}, std::size_t{9}, std::size_t{1025}, long_count}) {
+        const int messages = count == long_count ? 2 : 100;
+        for (int number = 0; number < messages; ++number) {
+          for (Rank to = 0; to < group.size(); ++to)
+            group.send(numbers(count, 1000 * group.rank() + number), to);
+        }
+        if (count % 2 == 0) group.barrier();
+        for (Rank from = 0; from < group.size(); ++from) {
+          for (int number = 0; number < messages; ++number)
+            receive_numbers(group, count, 1000 * from + number, from);
+        }
+      }
+    });
+  }
+}
+
+TEST_CASE("a full inbox is emptied while its owner waits for anything else") {
+  const std::vector<std::function<void(Communicator&)>> waits{
+      [](Communicator& other) { other.barrier(); }, [](Communicator& other) { other.barrier_async().wait(); },
+      [](Communicator& other) { other.allreduce({}, Op::sum, {.algorithm = "p2p"}); },
+      [](Communicator& other) { other.rank() == 0 ? other.send({}, 1) : other.receive({}, 0); }};
+  run_with_inboxes(2, [&](Communicator& group) {
+    Communicator other = group.split(0);
+    for (const auto& wait : waits) {
+      if (group.rank() == 0) group.send(numbers(long_count, 1), 1);
+      wait(other);
+      if (group.rank() == 1) receive_numbers(group, long_count, 1, 0);
+    }
+  });
+}
+
+TEST_CASE("a receive that ends in the middle of a message leaves all of it to the next") {
+  const bool times_out = GENERATE(false, true);
+  std::atomic<bool> has_begun = false;
+  std::atomic<bool> has_given_up = false;
+  run_local(2, with_small_inboxes(), [&](Communicator& group) {
+    std::vector<int> data = numbers(long_count, group.rank() == 0 ? 1 : -100'000);
+    if (group.rank() == 0) {
+      begin_message(group, data, 1);
+      std::ranges::fill(data, 0);
+      has_begun = true;
+      return await_flag(has_given_up);
+    }
+    await_flag(has_begun);
+    if (times_out)
+      CHECK_THROWS_AS(group.receive(data, 0, 0, {.timeout = 0.01}), TimeoutError);
+    else
+      CHECK_FALSE(group.receive_async(data, 0).test());
+    CHECK(data.front() == 1);
+    std::ranges::fill(data, 0);
+    has_given_up = true;
+    receive_numbers(group, long_count, 1, 0);
+  });
+}
+
+TEST_CASE("sends complete in order while their receiver waits outside tutti") {
+  for (const bool has_thread : {false, true}) {
+    std::array<std::atomic<bool>, 4> has_sent{};
+    run_local(2, with_small_inboxes(has_thread), [&](Communicator& group) {
+      for (std::size_t round = 0; round < has_sent.size(); ++round) {
+        const auto count_of = [&](int number) {
+          return round % 2 == 0 ? 1 : number % 3 == 0 ? 0 : std::size_t{3000};
+        };
+        if (group.rank() == 1) await_flag(has_sent.at(round));
+        for (int number = 0; number < 200; ++number) {
+          if (group.rank() == 1) receive_numbers(group, count_of(number), number, 0);
+          if (group.rank() == 0) group.send(numbers(count_of(number), number), 1);
+          if (group.rank() == 0 && number == 150) has_sent.at(round) = true;
+        }
+        group.barrier();
+      }
+    });
+  }
+}
+
+TEST_CASE("an asynchronous send arrives while its sender waits outside tutti") {
+  for (const bool has_thread : {false, true}) {
+    std::atomic<bool> has_received = false;
+    run_local(4, with_small_inboxes(has_thread), [&](Communicator& group) {
+      std::vector<Work> works;
+      for (int number = 0; number < 100; ++number) {
+        const std::size_t count = number % 25 == 24 ? long_count : 1;
+        if (group.rank() != 0) works.push_back(group.send_async(numbers(count, number), 0));
+        for (Rank from = 1; group.rank() == 0 && from < 4; ++from)
+          receive_numbers(group, count, number, from);
+      }
+      if (group.rank() == 0) has_received = true;
+      await_flag(has_received);
+      for (Work& work : works) work.wait();
+    });
+  }
+}
+
+TEST_CASE("assigning a new receive into the same buffer to a handle loses no message") {
+  for (const std::size_t count : {std::size_t{1}, std::size_t{1000}}) {
+    run_with_inboxes(2, [&](Communicator& group) {
+      std::vector<int> data(count);
+      Work work = group.rank() == 1 ? group.receive_async(data, 0) : Work();
+      group.barrier();
+      for (int number = 1; number <= 2 && group.rank() == 0; ++number) group.send(numbers(count, number), 1);
+      group.barrier();
+      if (group.rank() == 0) return;
+      work = group.receive_async(data, 0);
+      work.wait();
+      base::require(data == numbers(count, 2), "the second receive has another message");
+      receive_numbers(group, count, 1, 0);
+    });
+  }
+}
+
+TEST_CASE("a thread may wait for a receive while its communicator is destroyed") {
+  run_with_inboxes(2, [](Communicator& world) {
+    std::optional<Communicator> group = world.split(0);
+    int value = 0;
+    Work work = world.rank() == 1 ? group->receive_async(value, 0) : Work();
+    std::jthread waiter([&] { work.wait(); });
+    std::this_thread::sleep_for(Seconds(0.02));
+    if (world.rank() == 0) group->send(7, 1);
+    group.reset();
+    waiter.join();
+    base::require(value == 7 * world.rank(), "the message is missing");
+  });
+}
+
+TEST_CASE("a blocking send that times out frees its buffer, and is still delivered") {
+  std::atomic<bool> has_timed_out = false;
+  run_local(2, with_small_inboxes(), [&](Communicator& group) {
+    if (group.rank() == 1) {
+      await_flag(has_timed_out);
+      receive_numbers(group, long_count, 1, 0);
+      return receive_numbers(group, 3, 2, 0);
+    }
+    std::vector<int> data = numbers(long_count, 1);
+    CHECK_THROWS_WITH(group.send(data, 1, 0, 0.01), ContainsSubstring("stays queued"));
+    std::ranges::fill(data, 0);
+    has_timed_out = true;
+    group.send(numbers(3, 2), 1);
+  });
+}
+
+TEST_CASE("half a message from a rank that has gone does not hold up a receive from any rank") {
+  std::atomic<int> waiting = 0;
+  std::atomic<bool> has_gone = false;
+  LocalOptions options = with_small_inboxes();
+  options.core.log_level = "error";
+  run_local(3, options, [&](Communicator& world) {
+    Communicator group = world.split(0);
+    if (group.rank() != 0) ++waiting;
+    if (group.rank() == 0) {
+      while (waiting < 2) std::this_thread::sleep_for(Seconds(1e-3));
+      begin_message(group, numbers(long_count, 1), 2);
+      group.set_timeout(1e-6);
+      { const Communicator ended = std::move(group); }
+      has_gone = true;
+      return;
+    }
+    await_flag(has_gone);
+    if (group.rank() == 1) return group.send(numbers(long_count, 2), 2);
+    receive_numbers(group, long_count, 2, std::nullopt);
+    CHECK_THROWS_AS(receive_numbers(group, long_count, 1, 0), PeerLostError);
+  });
+}
+
+TEST_CASE("thousands of receives and messages can wait at once") {
+  constexpr int count = 5000;
+  run_with_inboxes(2, [](Communicator& group) {
+    for (const bool posts_first : {true, false}) {
+      std::vector<int> values(count);
+      std::vector<Work> works;
+      const auto post = [&] {
+        for (std::uint32_t tag = count; group.rank() == 1 && tag-- > 0;)
+          works.push_back(
+              group.receive_async(values[tag], tag % 2 == 0 ? std::optional(0) : std::nullopt, tag));
+      };
+      if (posts_first) post();
+      for (int i = 0; i < count && group.rank() == 0; ++i)
+        works.push_back(group.send_async(i, 1, static_cast<std::uint32_t>(i)));
+      group.barrier();
+      if (!posts_first) post();
+      for (Work& work : works) work.wait();
+      base::require(group.rank() == 0 || values == numbers(count, 0), "a message went to the wrong receive");
+    }
+  });
+}
