@@ -9,18 +9,19 @@ docs/results.md has the command that measures each data file. This script needs 
 
 import math
 import re
+from collections.abc import Collection
 from pathlib import Path
-from statistics import median
+from statistics import geometric_mean, median
 from types import SimpleNamespace
+from typing import Any
 
 from measuring.data_files import read_results
+from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, ratio_grid, ratio_table, size_text
 from measuring.results import markdown_table
 from training.sites import report
 from tutti_report.command_line import ROOT, Failure, Parser, run_script
-from tutti_report.content import size as size_text
 from tutti_report.files import grouped
 
-MPI_STYLES = [("#d55e00", "s"), ("#009e73", "^"), ("#cc79a7", "v"), ("#777777", "D")]
 LAYOUTS = {
     "slow-link-nodes": "2 nodes with 6 ranks each",
     "slow-link-sites": "2 sites with 3 nodes each, 1 rank per node",
@@ -33,7 +34,7 @@ SLOW_LINK_COLUMNS = {
 }
 METHODS = {
     "limit": "Ideal DDP (simulated)",
-    "tutti": "tutti with `auto`",
+    "tutti": "tutti with `auto:pace=on`",
     "demo": "DeMo (our reimplementation)",
     "torchft": "torchft's Streaming DiLoCo",
     "post-local": "PyTorch's post-local SGD",
@@ -63,66 +64,60 @@ def with_origins(table, *names):
     return "\n".join([table, "", *lines])
 
 
-def allreduce_times(choose):
-    """Returns microseconds by library and size, as `choose` takes them from the rounds. tutti comes first."""
-    settings, results = read("allreduce")
-    return {
-        library: dict(zip(settings["bytes"], map(choose, zip(*(each["microseconds"] for each in rounds)))))
-        for library, rounds in grouped(results, lambda result: result["library"]).items()
-    }
+def operations_in(state: str, cells: Collection[str]) -> list[dict[str, Any]]:
+    return [each for each in read("operations")[1] if each["state"] == state and each["cell"] in cells]
 
 
-def allreduce_ratios(choose):
-    """Returns the time of the fastest MPI library divided by tutti's, by size."""
-    tutti, *others = allreduce_times(choose).values()
-    return {size: min(other[size] for other in others) / tutti[size] for size in tutti}
-
-
-def allreduce():
-    """If a machine has fast and slow phases, the medians of two libraries can come from different phases. So
-    the table compares the fastest rounds with each other, and the slowest ones."""
-    times = allreduce_times(min)
-    lines = [
-        [size_text(size), *(f"{own[size]:,.{2 if own[size] < 100 else 0}f}" for own in times.values())]
-        + [f"{allreduce_ratios(choose)[size]:.2f}" for choose in (min, max)]
-        for size in times["tutti"]
-    ]
-    header = ["Size", *times, "Ratio, fastest rounds", "Ratio, slowest rounds"]
-    return with_origins(markdown_table(header, lines), "allreduce")
-
-
-def plot_allreduce(path):
-    """Plots the fastest rounds, as in the table."""
-    times = allreduce_times(min)
-    if len(times) > 1 + len(MPI_STYLES):
-        raise Failure(f"the plot has styles for {len(MPI_STYLES)} MPI libraries, but found {list(times)}")
-    sizes = list(times["tutti"])
-    figure, axes = report.new_plot()
-    for (name, own), (color, marker) in zip(times.items(), [(report.TUTTI_COLOR, "o"), *MPI_STYLES]):
-        # On two ranks, the bus bandwidth of an allreduce is its size divided by its time.
-        bandwidths = [size / own[size] / 1e3 for size in sizes]
-        width = 2.5 if name == "tutti" else 1.2
-        axes.plot(sizes, bandwidths, color=color, marker=marker, markersize=4, linewidth=width, label=name)
-    axes.set_xscale("log", base=2)
-    axes.set_xticks(sizes[::2], map(size_text, sizes[::2]))
-    axes.set(title="fp32 allreduce, 2 ranks on one node, fastest round (higher is better)", ylim=0)
-    axes.set(xlabel="message size", ylabel="bus bandwidth (GB/s)")
-    report.save_plot(figure, axes, path)
-
-
-def allreduce_other_runs():
-    _, results = read("allreduce-other-runs")
-    lines = [[run["run"], *(f"{run[size]:.2f}" for size in ("256 KiB", "1 MiB"))] for run in results]
-    table = markdown_table(["Run", "Intel MPI ÷ tutti at 256 KiB", "Intel MPI ÷ tutti at 1 MiB"], lines)
-    return with_origins(table, "allreduce-other-runs")
+def mean_ratio(state: str, cells: Collection[str], least_bytes: int = 0) -> float:
+    return geometric_mean(
+        each["ratio"] for each in operations_in(state, cells) if each["bytes"] >= least_bytes
+    )
 
 
 def operations() -> str:
-    settings, results = read("operations")
-    columns = [(size, index) for size in ("small", "large") for index in range(len(settings["states"]))]
-    header = ["Operations", *(f"{size.title()}, {settings['states'][index]}" for size, index in columns)]
-    lines = [[row["operations"], *(f"{row[size][index]:.2f}" for size, index in columns)] for row in results]
-    return with_origins(markdown_table(header, lines), "operations")
+    groups: dict[str, tuple[Collection[str], int]] = {
+        "All blocking operations": (BLOCKING, 0),
+        "Allreduce": (["allreduce"], 0),
+        "Asynchronous calls": (ASYNCHRONOUS, 0),
+        "Symmetric buffers, from 52 KB on": (SYMMETRIC, 52_000),
+    }
+    states = sorted({each["state"] for each in read("operations")[1]}, reverse=True)
+    lines = [
+        [name, *(f"{mean_ratio(state, *group):.2f}" for state in states)] for name, group in groups.items()
+    ]
+    return with_origins(
+        markdown_table(["Geometric mean of the ratios", *map(str.title, states)], lines), "operations"
+    )
+
+
+def operations_near() -> str:
+    return ratio_table(operations_in("near", [*BLOCKING, *ASYNCHRONOUS, *SYMMETRIC]))
+
+
+def operations_far() -> str:
+    return ratio_table(operations_in("far", BLOCKING))
+
+
+def plot_operations(path: Path) -> None:
+    """Draws the ratios of the blocking operations as a heat map, blue where tutti is faster."""
+    sizes, rows = ratio_grid(operations_in("near", BLOCKING))
+    figure, axes = report.new_plot()
+    ratios = [[ratio or math.nan for ratio in column] for column in zip(*rows.values())]
+    axes.imshow(
+        [list(map(math.log2, line)) for line in ratios], cmap="RdBu", vmin=-2.5, vmax=2.5, aspect="auto"
+    )
+    for y, line in enumerate(ratios):
+        for x, ratio in enumerate(line):
+            color = "white" if abs(math.log2(ratio)) > 1.5 else "black"
+            axes.text(
+                x, y, "" if math.isnan(ratio) else f"{ratio:.2f}", ha="center", va="center", color=color
+            )
+    axes.set_xticks(range(len(rows)), [name.replace("_", "\n") for name in rows])
+    axes.set_yticks(range(len(sizes)), map(size_text, sizes))
+    axes.set(title="Time of the fastest of four MPI libraries ÷ time of tutti (above 1, tutti is faster)")
+    axes.spines[:].set_visible(False)
+    axes.tick_params(length=0, labelsize=9)
+    figure.savefig(path, metadata={"Date": None})
 
 
 def slow_link_table(cell):
@@ -244,9 +239,9 @@ def gpt2_recovery():
 TABLES = {
     "README.md": [slow_link_times],
     "docs/results.md": [
-        allreduce,
-        allreduce_other_runs,
         operations,
+        operations_near,
+        operations_far,
         slow_link,
         three_sites,
         three_sites_50mbit,
@@ -258,24 +253,8 @@ TABLES = {
 
 def phrases():
     """Returns for each page the parts of its sentences that quote the data files."""
-    fastest, slowest = (
-        f"{min(ratios):.2f} to {max(ratios):.1f} times as fast"
-        for ratios in (allreduce_ratios(choose).values() for choose in (min, max))
-    )
-    spreads = allreduce_times(lambda rounds: max(rounds) / min(rounds)).values()
-    spread = f"by more than a factor of {math.floor(max(max(by_size.values()) for by_size in spreads))}"
-    machine = read("allreduce")[0]["origin"]["machine"].partition(",")[0]
-    other_runs = read("allreduce-other-runs")[1]
-    [worst_day] = [run for run in other_runs if "Open MPI 5 at 1 MiB" in run]
-    settings, by_operation = read("operations")
-    [mean] = {f"{ratio:.2f} times the speed" for ratio in settings["mean"]}
-    lagging = [
-        1 / ratio
-        for row in by_operation
-        if row["operations"].startswith(("gather", "send"))
-        for ratio in row["small"] + row["large"]
-    ]
-    lag = f"{min(lagging):.1f} to {max(lagging):.0f} times as long"
+    machine = read("operations")[0]["origin"]["machine"].partition(",")[0]
+    worst = min(each["ratio"] for each in operations_in("near", BLOCKING))
     slow, fast = seconds_to_target("three-sites"), seconds_to_target("three-sites-50mbit")
     codecs = read("codec-speed")[1]
     break_even = [row["break_even_gbit"] for row in codecs if row["break_even_gbit"]]
@@ -289,11 +268,10 @@ def phrases():
             f"the tests take about {test['seconds'] / 60:.0f} more",
             *(" ".join(line.split()) for line in demo["output"]),
             f"over {pip['cpu_minutes']} minutes of CPU time",
-            fastest,
-            slowest,
             f"two ranks on an {machine}",
-            mean,
-            lag,
+            f"{mean_ratio('near', BLOCKING):.2f} times as fast",
+            f"its allreduce {mean_ratio('near', ['allreduce']):.2f} times",
+            f"only {worst:.2f} of MPI's speed",
             f"reached the target loss in {slow['tutti']:.0f} s",
             f"zero communication cost, took {slow['limit']:.0f} s",
             f"DeMo, took {slow['demo']:.0f} s",
@@ -305,12 +283,6 @@ def phrases():
             f"takes {min(local):.0f} to {max(local):.0f} seconds",
         ],
         "docs/results.md": [
-            fastest,
-            f"only {worst_day['Open MPI 5 at 1 MiB']:.2f} times as fast as Open MPI 5",
-            slowest,
-            spread,
-            mean,
-            lag,
             f"tutti took {slow['tutti'] - slow['limit']:.0f} s longer than ideal DDP",
         ],
     }
@@ -348,7 +320,7 @@ def main():
         problems += [f"{page} should say '{phrase}'" for phrase in quoted if phrase not in unwrapped]
     if options.figures or not options.check:
         figures = options.figures or ROOT / "docs/figures"
-        plot_allreduce(figures / "allreduce.svg")
+        plot_operations(figures / "operations.svg")
         plot_three_sites(figures / "three-sites.svg")
     if problems:
         raise Failure("\n  ".join(["the pages do not agree with docs/data:", *problems]))

@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+from pathlib import Path
 
 import network
 import pytest
@@ -33,8 +34,22 @@ ENVIRONMENT = {
 }
 
 
-def pytest_configure():
+def isolate_configuration(config):
+    """Keeps the default secret out of the user's home directory. pip and ccache keep their settings."""
+    real = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+    own = Path(tempfile.mkdtemp(prefix="tutti-config-"))
+    config.add_cleanup(lambda: shutil.rmtree(own))
+    for entry in real.glob("*"):
+        if entry.name != "tutti":
+            (own / entry.name).symlink_to(entry)
+    os.environ["XDG_CONFIG_HOME"] = str(own)
+    if not CONFIG.has_tls:
+        os.environ["TUTTI_SECRET_FILE"] = "off"
+
+
+def pytest_configure(config):
     os.environ.update(ENVIRONMENT)
+    isolate_configuration(config)
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]
     # Tests send SIGINT, but a job in the background of a shell ignores it.

@@ -1,7 +1,7 @@
 // Times an out-of-place fp32 allreduce of 4 bytes to 16 MiB, with the same loop for tutti and for any MPI
 // library. Link it with tutti, or compile it with -DPLAIN_MPI and the mpicxx of an MPI library. With
 // -DPLAIN_SOCKET, two ranks use a bare TCP socket instead, and need RANK, MASTER_ADDR and MASTER_PORT.
-// one_node.py and fast_links.py compile and run it.
+// fast_links.py compiles and runs it.
 //
 //   mpirun -n 2 bench_allreduce NAME [BYTES...]
 //

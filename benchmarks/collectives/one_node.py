@@ -1,84 +1,214 @@
-"""Times an allreduce on two ranks of this node, with tutti and with one or more MPI libraries.
+"""Times all collectives and messages on this node, with tutti and with one or more MPI libraries.
 
     python3 benchmarks/collectives/one_node.py --mpi "Open MPI 4.1.4" --mpi "MPICH 5.0.2=/opt/mpich"
 
-Each library runs bench_allreduce.cpp. The libraries take turns, and the table has the median of the rounds.
+Each library runs bench_operations.cpp. Their jobs stay alive and take turns in each cell, which is an
+operation with a size, so a ratio compares times that lie milliseconds apart. A ratio is the time of the
+fastest MPI library divided by tutti's, as the median of the turns. Only samples from the same state of the
+machine are compared: `near` if two cores exchange a cache line quickly, `far` if not, and `shared` if there
+are more ranks than cores.
 """
 
+import contextlib
+import dataclasses
+import itertools
+import json
 import os
-import re
+import random
+import select
 import subprocess
 import tempfile
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from measuring.data_files import add_results_option, write_results
-from measuring.results import markdown_table
+from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, WITHOUT_SIZE, ratio_table
 from tutti_report.command_line import BUILD, ROOT, Failure, Parser, byte_count, list_of, positive, run_script
-from tutti_report.content import size as size_text
+from tutti_report.progress import Progress
+
+CELLS = [*BLOCKING, *ASYNCHRONOUS, *SYMMETRIC, "split"]
+# Open MPI would refuse to run as root, and with more ranks than cores.
+VARIABLES = {
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    "OMPI_MCA_rmaps_base_oversubscribe": "1",
+    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+    "TUTTI_TUNING_FILE": "off",
+}
+# Microseconds by cell, size and state, then by library, then by turn.
+Times = dict[tuple[str, int, str], dict[str, dict[int, float]]]
 
 
-def output_of(*command):
-    variables = os.environ | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-    words = list(map(str, command))
-    result = subprocess.run(words, stdout=subprocess.PIPE, text=True, env=variables, check=False)
-    if result.returncode != 0:
-        raise Failure(f"'{' '.join(words)}' has failed with status {result.returncode}")
-    return result.stdout
+@dataclasses.dataclass
+class Library:
+    name: str
+    launcher: str | Path
+    program: Path
+    variables: dict[str, str]
 
 
-def build_programs(mpi_libraries, directory):
-    """Compiles the benchmark for each library. Returns the command that starts it, by the library's name."""
-    commands = {}
+def compile_programs(options: Namespace, directory: Path) -> list[Library]:
+    """Returns tutti first."""
+    libraries: list[Library] = []
 
-    def build(name, launcher, compiler, *options):
-        program = directory / str(len(commands))
-        source = ROOT / "benchmarks/collectives/bench_allreduce.cpp"
-        output_of(compiler, "-O3", "-std=c++20", source, "-o", program, *options)
-        commands[name] = [launcher, "-n", 2, program]
+    def add(name: str, launcher: str | Path, compiler: list[str], **variables: str) -> None:
+        program = directory / f"program{len(libraries)}"
+        source = ROOT / "benchmarks/collectives/bench_operations.cpp"
+        command = [compiler[0], "-O3", "-march=native", "-std=c++20", str(source), "-o", str(program)]
+        if subprocess.run([*command, *compiler[1:]], check=False).returncode != 0:
+            raise Failure(f"cannot compile the benchmark for {name}")
+        libraries.append(Library(name, launcher, program, variables))
 
-    def linking(library, include, lib):
-        return [f"-I{include}", f"-L{lib}", f"-Wl,-rpath,{lib}", f"-l{library}"]
+    def linking(library: str, include: Path, lib: Path) -> list[str]:
+        return ["c++", f"-I{include}", f"-L{lib}", f"-Wl,-rpath,{lib}", f"-l{library}"]
 
-    build("tutti", "mpirun", "c++", *linking("tutti", ROOT / "include", BUILD.resolve()))
-    for library in mpi_libraries:
-        name, _, prefix = library.partition("=")
-        if prefix:
-            prefix = Path(prefix).resolve()
-            options = linking("mpi", prefix / "include", prefix / "lib")
-            build(name, prefix / "bin/mpiexec", "c++", "-DPLAIN_MPI", *options)
-        else:
-            build(name, "mpirun", "mpicxx", "-DPLAIN_MPI")
-    return commands
+    is_c = options.interface == "c"
+    tutti = linking("tutti_c" if is_c else "tutti", ROOT / "include", BUILD.resolve())
+    add("tutti", "mpirun", [*tutti, "-DC_API"] if is_c else tutti)
+    for library in options.mpi or ["MPI"]:
+        name, _, given = library.partition("=")
+        if not given:
+            add(name, "mpirun", ["mpicxx", "-DPLAIN_MPI"])
+            continue
+        prefix = Path(given).resolve()
+        compiler = [*linking("mpi", prefix / "include", prefix / "lib"), "-DPLAIN_MPI"]
+        add(name, prefix / "bin/mpiexec", compiler, I_MPI_ROOT=str(prefix), I_MPI_FABRICS="shm")
+    return libraries
 
 
-def main():
+class Job:
+    """The ranks of one library. They sleep until they are given a cell."""
+
+    def __init__(self, library: Library, ranks: int, path: Path, stack: contextlib.ExitStack) -> None:
+        self.name = library.name
+        pipes = []
+        for suffix in ["out", *range(ranks)]:
+            os.mkfifo(name := f"{path}.{suffix}")
+            pipes.append(descriptor := os.open(name, os.O_RDWR))
+            stack.callback(os.close, descriptor)
+        self._answers, *self._orders = pipes
+        self._process = subprocess.Popen(
+            [library.launcher, "-n", str(ranks), library.program, path],
+            env=os.environ | VARIABLES | library.variables,
+            stdin=subprocess.DEVNULL,
+        )
+        stack.callback(self._end)
+        self._answer()
+
+    def measure(self, cell: str, size: int) -> dict[str, float]:
+        """Returns the microseconds of a call in each state."""
+        self._order(f"{cell} {size}")
+        return self._answer()
+
+    def _order(self, line: str) -> None:
+        for pipe in self._orders:
+            os.write(pipe, f"{line}\n".encode())
+
+    def _answer(self) -> dict[str, float]:
+        while not select.select([self._answers], [], [], 0.2)[0]:
+            if self._process.poll() is not None:
+                raise Failure(f"the job of {self.name} has ended with status {self._process.returncode}")
+        return dict(json.loads(os.read(self._answers, 4096)))
+
+    def _end(self) -> None:
+        self._order("end now")
+        try:
+            self._process.wait(10)
+        except subprocess.TimeoutExpired:
+            self._process.terminate()
+            self._process.wait()
+
+
+def measure(options: Namespace, libraries: list[Library]) -> Times:
+    """Each round has new processes, since the addresses of shared memory affect the times."""
+    cells = list(
+        dict.fromkeys(
+            (cell, 0 if cell in WITHOUT_SIZE else size) for cell in options.cells for size in options.bytes
+        )
+    )
+    times: Times = defaultdict(lambda: defaultdict(dict))
+    turns = itertools.count()
+    with Progress() as progress:
+        progress.add(["round"] * options.rounds)
+        for number in range(options.rounds):
+            with progress.task("round", f"round {number + 1}"), contextlib.ExitStack() as stack:
+                folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                jobs = [Job(each, options.ranks, folder / each.program.name, stack) for each in libraries]
+                for (cell, size), turn in zip(random.sample(2 * cells, 2 * len(cells)), turns):
+                    for job in random.sample(jobs, len(jobs)):
+                        for state, microseconds in job.measure(cell, size).items():
+                            times[cell, size, state][job.name][turn] = microseconds
+    return times
+
+
+def compared(times: Times, rivals: list[str]) -> Iterator[dict[str, Any]]:
+    """Leaves out a state of a cell unless tutti has met every other library in it."""
+    for cell, size, state in sorted(times, key=lambda key: (CELLS.index(key[0]), key)):
+        by_library = times[cell, size, state]
+        own = by_library["tutti"]
+        ratios = [
+            [by_library[name][turn] / own[turn] for turn in by_library[name] if turn in own]
+            for name in rivals
+        ]
+        if all(ratios):
+            yield {
+                "cell": cell,
+                "bytes": size,
+                "state": state,
+                "ratio": round(min(map(median, ratios)), 3),
+                "turns": min(map(len, ratios)),
+                "microseconds": [
+                    float(f"{median(by_library[name].values()):.4g}") for name in ["tutti", *rivals]
+                ],
+            }
+
+
+def read_options() -> Namespace:
     parser = Parser(__doc__)
-    parser.add_argument(
+    add = parser.add_argument
+    add(
         "--mpi",
         metavar="NAME[=PREFIX]",
         action="append",
         help="adds the MPI library that is installed in PREFIX, or else that of mpicxx and mpirun [MPI]",
     )
-    sizes = "4 16 64 256 1K 4K 16K 64K 256K 1M 4M 16M"
-    parser.add_argument("--bytes", type=list_of(byte_count), default=sizes, help=f"[{sizes}]")
-    parser.add_argument("--rounds", type=positive, default=5, help="[5]")
+    sizes = "24 2200 52000 410000 2100000 21000000"
+    add("--bytes", type=list_of(byte_count), default=sizes, help=f"of a rank's larger buffer [{sizes}]")
+    add("--cells", type=list_of(str), default=CELLS, help=f"any of {', '.join(CELLS)} [all]")
+    add("--interface", choices=["c++", "c"], default="c++", help="of tutti [c++]")
+    add("--ranks", type=positive, default=2, help="[2]")
+    add("--rounds", type=positive, default=5, help="each has two turns in every cell [5]")
     add_results_option(parser)
     options, others = parser.parse()
     if others:
         parser.error(f"unexpected argument '{others[0]}'")
+    if unknown := [cell for cell in options.cells if cell not in CELLS]:
+        parser.error(f"unknown cell '{unknown[0]}'")
+    if options.ranks < 2:
+        parser.error("--ranks must be at least 2")
+    names = ["tutti", *(library.partition("=")[0] for library in options.mpi or [])]
+    if len(set(names)) < len(names):
+        parser.error("each --mpi needs a name of its own")
+    return options
+
+
+def main() -> None:
+    options = read_options()
     with tempfile.TemporaryDirectory() as directory:
-        commands = build_programs(options.mpi or ["MPI"], Path(directory))
-        rounds = {name: [] for name in commands}
-        for name, command in options.rounds * list(commands.items()):
-            times = re.findall(r"^time,\d+,(.*)$", output_of(*command, "time", *options.bytes), re.MULTILINE)
-            if len(times) != len(options.bytes):
-                raise Failure(f"the launcher of {name} has not started one job of two ranks")
-            rounds[name].append(list(map(float, times)))
-    results = [{"library": name, "microseconds": times} for name in rounds for times in rounds[name]]
-    write_results(options.results, {"bytes": options.bytes}, results)
-    columns = [[f"{median(times):,.2f}" for times in zip(*own)] for own in rounds.values()]
-    print(markdown_table(["microseconds", *rounds], zip(map(size_text, options.bytes), *columns)))
+        libraries = compile_programs(options, Path(directory))
+        names = [library.name for library in libraries]
+        results = list(compared(measure(options, libraries), names[1:]))
+    if not results:
+        raise Failure("other processes have disturbed all samples; run the benchmark on an idle machine")
+    settings = {"libraries": names, "interface": options.interface, "ranks": options.ranks}
+    write_results(options.results, settings, results)
+    for state in sorted({result["state"] for result in results}):
+        print(f"\nThe fastest MPI library's time divided by tutti's, in the state {state}:\n")
+        print(ratio_table([result for result in results if result["state"] == state]))
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ import json
 import math
 import os
 import select
+import struct
 import subprocess
 import tempfile
 import time
@@ -43,6 +44,7 @@ METHOD = f"local:period={PERIOD}:fragments={FRAGMENTS}:delay=1+int4"
 # The distances by which a step moves each parameter, on the measured member and on its partners.
 OWN_SPEED = 3
 PARTNER_SPEED = 1
+ORIGIN = -16  # where each parameter starts, as in bench_life.cpp
 # One missing step of a partner makes an error of 0.5, and a lost outer momentum one of 0.005 or more.
 TOLERANCES = {"f32": 0.002, "bf16": 0.4}
 MEASURES = {"cpu": ("CPU (ns)", 1e9), "pause": ("pause (ns)", 1e9), "peak": ("peak (bytes)", 1)}
@@ -109,14 +111,19 @@ class Job(contextlib.ExitStack):
         return member
 
 
+def rounded_to_bf16(value: float) -> float:
+    (bits,) = struct.unpack("I", struct.pack("f", value))
+    return struct.unpack("f", struct.pack("I", (bits + 0x7FFF + (bits >> 16 & 1)) & 0xFFFF0000))[0]
+
+
 def expected_distance(fragment, steps, killed_at=math.inf, joined_at=math.inf):
     """Returns how far a fragment of the averaged model has moved, by the rules of local SGD.
 
     Each step counts once, with the mean speed of its members. A killed member loses the steps that it has not
-    exchanged. Each exchange adds the velocity of the automatic outer momentum.
+    exchanged. Each exchange adds the bounded velocity of the automatic outer momentum.
     """
     exchanges = range((fragment + 1) * PERIOD // FRAGMENTS, steps, PERIOD)
-    h = PERIOD / (PERIOD + 32)
+    h = PERIOD / (PERIOD + 16)
     distance = velocity = 0
     for first, last in zip([0, *exchanges], [*exchanges, steps]):
         speeds = [
@@ -127,8 +134,12 @@ def expected_distance(fragment, steps, killed_at=math.inf, joined_at=math.inf):
         distance += delta
         if last in exchanges:
             replicas = fmean(map(len, speeds))
-            velocity = (1 - h / math.sqrt(replicas)) * velocity + h * (1 - 1 / replicas) * last / 500 * delta
-            distance += velocity
+            added = h * (1 - 1 / replicas) * min(1, last / 100)
+            size = abs(ORIGIN + distance)
+            extra = min(velocity, 1.5 * math.sqrt(replicas) * (1 - 1 / replicas) * delta, size)
+            intake = min(added * delta, velocity + added * size / 8)
+            velocity = rounded_to_bf16(velocity + intake - h / math.sqrt(replicas) * extra)
+            distance += extra
     return distance
 
 

@@ -109,7 +109,6 @@ METHODS = (
 BY_LABEL, EQUAL_SAMPLES = ", by label", ", equal samples"
 STREAMING = f"{PLAIN_LOCAL}:fragments=4:delay=2"
 FIXED_NUMBERS = tuple(f"backup:backup={number}" for number in range(4))
-# The other methods keep the learning rate of these short runs too.
 RECOMMENDED = "local:period=4:delay=1:scale-rate=off"
 
 

@@ -1,4 +1,4 @@
-"""Trains a language model on three simulated sites with tutti's "auto" and several baselines, and measures
+"""Trains a language model on three simulated sites with "auto:pace=on" and several baselines, and measures
 their time to a target loss. The setting `limit` simulates ideal DDP, which has the same batches and the same
 failure but pays nothing for communication.
 

@@ -43,7 +43,7 @@ PARTS = {
     "unit": "the other Catch2 programs with more cases and ranks",
     "mpi": "Catch2 programs and bad input on more ranks of MPI",
     "programs": "more signals, terminals, failures and comparisons, and most cases of the benchmark scripts",
-    "growth": "the instructions for many tensors grow linearly (Valgrind; with AVX-512, the preset ci)",
+    "growth": "the work for many tensors or messages is linear (Valgrind; with AVX-512, the preset ci)",
     "faults": "a fault at every system call",
     "elastic": "elastic runs, also on hosts with partitions (root)",
     "networks": "long partitions, 512 ranks, faulty links, traces and predictions on hosts (root)",

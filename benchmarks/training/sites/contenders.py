@@ -69,7 +69,7 @@ class Contender:
 class Tutti(Contender):
     """`method` has commas in place of colons, as in `tutti:method=local,period=8+int4`."""
 
-    defaults, is_elastic = {"method": "auto"}, True
+    defaults, is_elastic = {"method": "auto,pace=on"}, True
     URL = f"http://{SERVER}:2379"
 
     @classmethod

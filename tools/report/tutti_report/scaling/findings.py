@@ -419,7 +419,8 @@ def price_of(options: str) -> tuple[str, str]:
         )
         return (
             "Local SGD changes the convergence. On our eight test tasks, periods of 4 and 32 steps with int4 "
-            "kept at least 74 % and 63 % of what synchronous SGD gains over a single rank. "
+            "kept at least 33 % and 14 % of what synchronous SGD gains over a single rank. They kept the "
+            "least in a short fine-tuning run, which needs scale-rate=on. "
             f"{others} can cost more, and a learning rate that is already high can diverge.",
             "results.md#kinds-of-models",
         )
