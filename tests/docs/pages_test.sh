@@ -52,7 +52,7 @@ is_kind "$kind" || { echo "unknown kind '$kind'; the head of $0 lists the kinds"
 "prepare_$kind"
 export HOME=$work/.home XDG_CACHE_HOME=$cache PATH=$work/.bin:$PATH
 export OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1
-unset TUTTI_TEST_LONG TUTTI_TUNING_FILE TUTTI_BUILD SLURM_JOB_ID
+unset XDG_CONFIG_HOME TUTTI_TEST_LONG TUTTI_TUNING_FILE TUTTI_BUILD SLURM_JOB_ID
 
 failed=0 commands=0 outputs=0
 complain() { failed=$((failed + 1)); printf 'FAILED: %s\n' "$*"; }

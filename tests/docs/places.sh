@@ -77,6 +77,7 @@ TEXT
   chmod +x .venv/bin/torchrun
 
   # HOME is about to change, but ccache, pip and scripts/setup should keep their files.
-  export XDG_CONFIG_HOME=${XDG_CONFIG_HOME:-$HOME/.config}
+  mkdir -p "$work/.home/.config"
+  for tool in ccache pip; do ln -sfn "${XDG_CONFIG_HOME:-$HOME/.config}/$tool" "$work/.home/.config/$tool"; done
   cache=${XDG_CACHE_HOME:-$HOME/.cache}
 }

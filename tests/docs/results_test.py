@@ -28,5 +28,5 @@ def test_the_readme_counts_the_codecs_and_the_verdicts_correctly():
 def test_tables_sentences_and_plots_agree_with_the_data_files():
     pytest.importorskip("matplotlib")
     run(sys.executable, BENCHMARKS / "figures.py", "--check", "--figures", ".")
-    for name in ("allreduce.svg", "three-sites.svg"):
+    for name in ("operations.svg", "three-sites.svg"):
         assert labels_of(Path(name)) == labels_of(ROOT / "docs/figures" / name) != []
