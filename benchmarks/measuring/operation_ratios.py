@@ -4,6 +4,7 @@ from statistics import geometric_mean
 from typing import Any
 
 from measuring.results import markdown_table
+from tutti_report.content import scaled
 
 COLLECTIVES = [
     *("allreduce", "reduce", "broadcast", "allgather", "reduce_scatter"),
@@ -20,10 +21,7 @@ Result = dict[str, Any]
 
 
 def size_text(size: int) -> str:
-    for unit, factor in (("MB", 10**6), ("KB", 10**3)):
-        if size >= factor:
-            return f"{size / factor:.3g} {unit}"
-    return f"{size} B"
+    return scaled(size, 1000, ("B", "KB", "MB"))
 
 
 def ratio_grid(results: list[Result]) -> tuple[list[int], dict[str, list[float | None]]]:

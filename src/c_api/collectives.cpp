@@ -93,7 +93,8 @@ std::optional<double> timeout_of(const tutti_message_t& options) {
 
 Work post_send(const void* data, std::size_t count, tutti_dtype_t type, Rank to, std::uint32_t tag,
                tutti_comm_t comm, const tutti_message_t* options, bool blocks) {
-  const auto group = communicator_of(comm);
+  const auto object = find<CommObject>(comm);
+  Communicator* const group = object->communicator.get();
   const ConstView view(data, count, element_type(type));
   const std::optional<double> timeout = timeout_of(read_struct(options, "options"));
   if (!blocks) return group->send_async(view, to, tag, timeout);
@@ -104,7 +105,8 @@ Work post_send(const void* data, std::size_t count, tutti_dtype_t type, Rank to,
 Work post_receive(void* data, std::size_t count, tutti_dtype_t type, Rank from, std::uint32_t tag,
                   tutti_comm_t comm, const tutti_message_t* options, bool blocks) {
   const tutti_message_t given = read_struct(options, "options");
-  const auto group = communicator_of(comm);
+  const auto object = find<CommObject>(comm);
+  Communicator* const group = object->communicator.get();
   const View view(data, count, element_type(type));
   const std::optional<Rank> sender = from == TUTTI_ANY_SOURCE ? std::nullopt : std::optional(from);
   const ReceiveOptions converted{given.source, given.count, timeout_of(given)};
@@ -115,8 +117,8 @@ Work post_receive(void* data, std::size_t count, tutti_dtype_t type, Rank from, 
 
 void wait_and_free(tutti_work_t& work) {
   if (work == nullptr) return;
-  const auto object = find<WorkObject>(work);
-  remove_entry(std::exchange(work, nullptr));
+  const auto object = std::static_pointer_cast<WorkObject>(take_entry(work, WorkObject::kind));
+  work = nullptr;
   object->work.wait();
 }
 

@@ -3,9 +3,9 @@
 #include <pthread.h>
 
 #include <cstdint>
-#include <map>
 #include <mutex>
 #include <set>
+#include <unordered_map>
 
 namespace tutti::c_api {
 namespace {
@@ -19,7 +19,7 @@ struct Entry {
 
 struct Table {
   std::mutex mutex;
-  std::map<const void*, Entry> entries;
+  std::unordered_map<const void*, Entry> entries;
   std::uintptr_t last_handle = std::uintptr_t{0x74} << 56U;  ///< neither an address nor a small number
 };
 
@@ -34,28 +34,37 @@ Table& table() {
   return *instance;
 }
 
+/// The caller holds the mutex.
+auto checked_entry(const void* key, std::string_view kind) {
+  base::require(key != nullptr, "the {} is null", kind);
+  const auto found = table().entries.find(key);
+  base::require(found != table().entries.end(),
+                "{} is not a {}: it was never created, or was freed, perhaps with the session, communicator "
+                "or generation that it belongs to",
+                key, kind);
+  base::require(found->second.kind == kind, "expected a {}, but got a {}", kind, found->second.kind);
+  return found;
+}
+
 }  // namespace
 
 void* add_entry(std::shared_ptr<void> object, std::string_view kind, const void* owner, void* key) {
   auto& [mutex, entries, last_handle] = table();
   const std::scoped_lock lock(mutex);
   if (key == nullptr) key = reinterpret_cast<void*>(++last_handle);  // NOLINT(performance-no-int-to-ptr)
-  entries[key] = {std::move(object), kind, owner};
+  entries.insert_or_assign(key, Entry{std::move(object), kind, owner});
   if (const auto found = entries.find(owner); found != entries.end()) found->second.owned.insert(key);
   return key;
 }
 
 std::shared_ptr<void> find_entry(const void* key, std::string_view kind) {
-  base::require(key != nullptr, "the {} is null", kind);
-  auto& [mutex, entries, last_handle] = table();
-  const std::scoped_lock lock(mutex);
-  const auto found = entries.find(key);
-  base::require(found != entries.end(),
-                "{} is not a {}: it was never created, or was freed, perhaps with the session, communicator "
-                "or generation that it belongs to",
-                key, kind);
-  base::require(found->second.kind == kind, "expected a {}, but got a {}", kind, found->second.kind);
-  return found->second.object;
+  const std::scoped_lock lock(table().mutex);
+  return checked_entry(key, kind)->second.object;
+}
+
+std::shared_ptr<void> take_entry(const void* key, std::string_view kind) {
+  const std::scoped_lock lock(table().mutex);
+  return std::move(table().entries.extract(checked_entry(key, kind)).mapped().object);
 }
 
 void remove_entry(const void* key) {

@@ -54,6 +54,8 @@ struct MembershipObject {
 void* add_entry(std::shared_ptr<void> object, std::string_view kind, const void* owner, void* key = nullptr);
 /// Throws InvalidArgument unless there is an entry of this kind.
 std::shared_ptr<void> find_entry(const void* key, std::string_view kind);
+/// Like find_entry(), but also removes the entry, which must neither have an owner nor be one.
+std::shared_ptr<void> take_entry(const void* key, std::string_view kind);
 /// Does nothing if there is no such entry.
 void remove_entry(const void* key);
 
