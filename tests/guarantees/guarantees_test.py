@@ -34,6 +34,8 @@ VARIANTS = (
     "emulated-link",
     "tcp-tls-parallel",
     "shm-symmetric-pair",
+    "shm-many-short",
+    "shm-many-staged",
     "hierarchical-long",
     "hierarchical-messages",
     "gpu-messages",

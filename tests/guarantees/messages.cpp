@@ -102,6 +102,22 @@ void send_and_give_up(Job& job, Communicator& group) {
   }
 }
 
+/// The receiver is outside tutti for so long that a message which overflows its inbox takes a detour through
+/// the transport. The short message behind it must not overtake it.
+void send_to_absent_receiver(Communicator& group) {
+  constexpr std::size_t sizes[] = {8, 1 << 20, 8};
+  if (group.rank() == sender) {
+    await_signal(group, receiver);
+    for (int number = 0; const std::size_t bytes : sizes)
+      send(group, payload(bytes, ++number), receiver).wait();
+  } else if (group.rank() == receiver) {
+    signal(group, sender);
+    std::this_thread::sleep_for(std::chrono::milliseconds(60));
+    for (int number = 0; const std::size_t bytes : sizes)
+      receive_payload(group, bytes, ++number, "the receiver was absent");
+  }
+}
+
 void receive_and_give_up(Job& job, Communicator& group) {
   const std::size_t bytes = interrupted_bytes_of(job);
   if (group.rank() == sender) {
@@ -277,6 +293,7 @@ void no_loss(Job& job, Communicator& group, const Call& call) {
     }
     if (part.rank() == receiver && is_received) receive_payload(part, 8, 2, "after an unreceived message");
   }
+  if (call.name.ends_with("send")) send_to_absent_receiver(group);
   call.name.ends_with("send") ? send_and_give_up(job, group) : receive_and_give_up(job, group);
 }
 

@@ -23,6 +23,9 @@ std::span<const Path> paths() {
       {.name = "shm-staged-pair", .backend = "shm", .ranks = 2},
       {.name = "shm-symmetric", .backend = "shm", .symmetric = true},
       {.name = "shm-symmetric-pair", .backend = "shm", .ranks = 2, .symmetric = true},
+      // Many ranks arrive through a tree, and add in groups.
+      {.name = "shm-many-short", .backend = "shm", .ranks = 10, .count = short_count, .ranks_per_cache = 2},
+      {.name = "shm-many-staged", .backend = "shm", .ranks = 10, .ranks_per_cache = 2},
       {.name = "tcp-short", .backend = "p2p", .ranks = 5, .count = short_count, .variable = no_shm},
       {.name = "tcp-long", .backend = "p2p", .variable = no_shm},
       // Any file of 16 bytes or more will do as a secret, if it is the same for all ranks.
@@ -89,7 +92,7 @@ std::span<const Path> paths() {
 }
 
 Job::Job(const Path& path) : path_(path) {
-  if (!path.shape.empty() || path.gpu != Path::Gpu::none) rebuild_world();
+  if (!path.shape.empty() || path.ranks_per_cache > 0 || path.gpu != Path::Gpu::none) rebuild_world();
   collectives::CommunicatorState& state = collectives::state_of(world());
   collectives::Call call{.count = path.count, .type = DType::i32, .on_device = device_ != nullptr};
   if (!path.algorithm.empty()) call.algorithm = collectives::parse_choice(call.collective, path.algorithm);
@@ -106,6 +109,7 @@ Job::Job(const Path& path) : path_(path) {
 void Job::rebuild_world() {
   collectives::CommunicatorState& real = collectives::state_of(session_.world());
   auto runtime = std::make_shared<collectives::Runtime>(real.runtime());
+  if (path_.ranks_per_cache > 0) runtime->cache = real.rank() / path_.ranks_per_cache;
   if (path_.gpu != Path::Gpu::none) {
     device_ = std::make_shared<fakes::FakeDevice>(fakes::FakeOptions{
         .seed = static_cast<std::uint64_t>(real.rank()), .bus = fmt::format("fake {}", real.rank())});

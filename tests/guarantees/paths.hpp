@@ -31,6 +31,7 @@ struct Path {
   std::string_view variable = {};     ///< a setting of the environment, as NAME=VALUE
   bool symmetric = false;
   std::string_view shape = {};  ///< see Shape; empty: the real distribution, so one node
+  Rank ranks_per_cache = 0;     ///< 0: the real caches
   Gpu gpu = Gpu::none;
   std::string_view algorithm = {};
   /// The C API only calls the C++ API, so it has its cells on one path of each kind.

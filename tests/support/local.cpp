@@ -70,6 +70,7 @@ void run_rank(std::unique_ptr<transport::Transport> endpoint, Rank ranks, const 
   runtime->profile = options.profile;
   runtime->thresholds = options.thresholds;
   runtime->processors = options.processors;
+  if (!options.caches.empty()) runtime->cache = options.caches[static_cast<std::size_t>(endpoint->rank())];
   runtime->is_encrypted = options.is_encrypted;
   if (options.devices) runtime->devices = options.devices(endpoint->rank());
   const auto limits = base::BackoffLimits::for_load(static_cast<unsigned>(ranks), options.processors);

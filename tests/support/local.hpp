@@ -33,10 +33,11 @@ struct LocalOptions {
   FaultPlan faults = {};                        ///< faults on every rank
   std::shared_ptr<const collectives::TuningProfile> profile = {};
   std::function<std::shared_ptr<collectives::Devices>(Rank rank)> devices =
-      {};                                ///< devices of each rank; null: none
-  std::vector<std::int32_t> sites = {};  ///< the site of each rank; empty: one site
-  SendObserver on_send = {};             ///< for the loopback transport
-  bool is_encrypted = false;             ///< only sets Runtime::is_encrypted
+      {};                                 ///< devices of each rank; null: none
+  std::vector<std::int32_t> sites = {};   ///< the site of each rank; empty: one site
+  SendObserver on_send = {};              ///< for the loopback transport
+  std::vector<std::int32_t> caches = {};  ///< the L3 cache of each rank; empty: unknown
+  bool is_encrypted = false;              ///< only sets Runtime::is_encrypted
 };
 
 /// The thresholds of all kinds of processors, and small ones with which short calls use every method.

@@ -171,6 +171,18 @@ bool has_intel_processor() {
 #endif
 }
 
+std::int32_t shared_cache(const ProcessorMask& processors, const std::string& root) {
+  std::optional<std::uint64_t> common;
+  for (std::size_t i = 0; i < processors.size() * 64; ++i) {
+    if ((processors[i / 64] >> (i % 64) & 1U) == 0) continue;
+    const auto cache =
+        first_number(fmt::format("{}/sys/devices/system/cpu/cpu{}/cache/index3/shared_cpu_list", root, i));
+    if (!cache || (common && cache != common)) return -1;
+    common = cache;
+  }
+  return common ? static_cast<std::int32_t>(*common) : -1;
+}
+
 int installed_processors() {
   return static_cast<int>(sysconf(_SC_NPROCESSORS_CONF));
 }

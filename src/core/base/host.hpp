@@ -3,6 +3,8 @@
 #include <cstdint>
 #include <string>
 
+#include "base/wait.hpp"
+
 namespace tutti::base {
 
 /// Name of this machine from gethostname(); "unknown" if that fails.
@@ -12,6 +14,9 @@ int process_id();
 int installed_processors();
 /// Whether the processors of this machine are made by Intel.
 bool has_intel_processor();
+/// Identifies the L3 cache of these processors by the lowest processor that uses it. Returns −1 if they have
+/// several, or if Linux reports none. `root` precedes the paths, as in find_memory().
+std::int32_t shared_cache(const ProcessorMask& processors, const std::string& root = "");
 
 /// Marks the calling thread as internal to tutti, so its current CUDA device need not be restored.
 void mark_library_thread();

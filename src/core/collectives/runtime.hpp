@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -63,6 +64,7 @@ struct Runtime {
   bool is_encrypted = false;                        ///< whether its messages between nodes use TLS
   bool is_generation = false;                       ///< whether its ranks are the members of an elastic run
   unsigned processors = base::usable_processors();  ///< number that the ranks of this node may use together
+  std::int32_t cache = -1;                          ///< see base::shared_cache()
   SizeThresholds thresholds = SizeThresholds::for_this_processor();
   std::shared_ptr<Devices> devices = {};           ///< null if there is no GPU
   std::string no_devices = "none was looked for";  ///< why there is none, for error messages

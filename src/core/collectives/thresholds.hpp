@@ -12,6 +12,9 @@ namespace tutti::collectives {
 /// Capacity in bytes of the slot in which a rank announces a shared-memory collective.
 inline constexpr std::size_t slot_payload = 8192;
 
+/// Up to this number of ranks, each can afford to read the flags and the short contributions of all others.
+inline constexpr Rank few_ranks = 8;
+
 /// Sizes in bytes at which a collective in shared memory changes its method. They must be equal on all ranks
 /// of a node. No method changes the bits of a result. The defaults were measured on AMD Zen 3 and Zen 5.
 struct SizeThresholds {
@@ -49,7 +52,14 @@ struct SizeThresholds {
 
   /// Whether every rank reduces everything, instead of a slice. That needs one synchronization less.
   /// `converts` says whether the accumulator type differs from the element type.
+  ///
+  /// All ranks together then read ranks² × bytes, which may not exceed that of few_ranks. A cache line is
+  /// always allowed.
   bool is_flat(std::size_t bytes, Rank ranks, bool converts) const {
+    if (ranks > few_ranks) {
+      const auto square = static_cast<std::size_t>(ranks) * static_cast<std::size_t>(ranks);
+      return bytes <= std::max<std::size_t>(64, flat_bytes * few_ranks * few_ranks / square);
+    }
     const std::size_t of_two = converts ? converted_flat_bytes_of_two : flat_bytes_of_two;
     return bytes <= std::max(slot_bytes, ranks > 2 ? flat_bytes : of_two);
   }

@@ -316,6 +316,7 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->log = log;
   if (job.thread_level() <= ThreadLevel::funneled) runtime->only_thread = std::this_thread::get_id();
   runtime->processors = job.processors_on_node();
+  runtime->cache = base::shared_cache(base::usable_processor_mask());
   const bootstrap::EnclosingJob* const enclosing =
       settings.is_in_one_job && network.uses_mpi ? options.enclosing : nullptr;
   const bootstrap::Job& with_mpi = enclosing != nullptr ? enclosing->job : job;

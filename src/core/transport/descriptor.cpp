@@ -77,15 +77,19 @@ Descriptor::~Descriptor() {
 
 DescriptorServer::DescriptorServer(std::string name)
     : name_(std::move(name)), listener_(::socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0)) {
-  std::array<std::uint64_t, 2> random{};
-  if (!listener_ || getrandom(random.data(), sizeof random, 0) != sizeof random)
-    base::fail<SystemError>("cannot create a Unix socket: {}", base::errno_text(errno));
-  if (name_.empty()) name_ = fmt::format("{}{:016x}{:016x}", random_prefix, random[0], random[1]);
+  if (!listener_) base::fail<SystemError>("cannot create a Unix socket: {}", base::errno_text(errno));
   const auto [address, length] = address_of(name_);
   if (bind(listener_.number(), reinterpret_cast<const sockaddr*>(&address), length) != 0 ||
       listen(listener_.number(), SOMAXCONN) != 0)
     base::fail<SystemError>("cannot listen on a Unix socket: {}", base::errno_text(errno));
   limit_waiting(listener_.number());
+}
+
+std::string DescriptorServer::random_name() {
+  std::array<std::uint64_t, 2> random{};
+  if (getrandom(random.data(), sizeof random, 0) != sizeof random)
+    base::fail<SystemError>("cannot get a random name for shared memory: {}", base::errno_text(errno));
+  return fmt::format("{}{:016x}{:016x}", random_prefix, random[0], random[1]);
 }
 
 bool DescriptorServer::is_random_name(std::string_view name) {

@@ -49,11 +49,12 @@ std::shared_ptr<SharedMemory> map_memory(const Descriptor& memory, std::size_t b
 /// socket.
 class DescriptorServer {
  public:
-  /// Creates the socket. If `name` is empty, its name is random. Throws SystemError, also if another socket
-  /// has the name.
-  explicit DescriptorServer(std::string name = {});
+  /// Creates the socket. Throws SystemError, also if another socket has the name.
+  explicit DescriptorServer(std::string name = random_name());
 
-  /// Whether a server without a given name could have this one.
+  /// Returns a name that nobody can guess.
+  static std::string random_name();
+  /// Whether random_name() could return this one.
   static bool is_random_name(std::string_view name);
 
   /// Name of the socket, for connect_to().

@@ -4,10 +4,10 @@
 #include <fmt/format.h>
 #include <poll.h>
 #include <sys/mman.h>
-#include <sys/random.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <cerrno>
 #include <cstdlib>
 #include <cstring>
@@ -17,6 +17,7 @@
 #include <utility>
 
 #include "base/bits.hpp"
+#include "base/clock.hpp"
 #include "base/error.hpp"
 #include "base/fork.hpp"
 #include "base/host.hpp"
@@ -75,20 +76,36 @@ std::string_view text_of(const SetupRecord& record) {
   return {record.data(), strnlen(record.data(), record.size())};
 }
 
-/// Throws SystemError on every rank if any rank passes an error message. The message comes from the lowest
-/// such rank, and for ranks without a message the error is a base::PeerSystemError. Collective.
-void throw_if_any_failed(const LocalRank& place, const std::string& error_message) {
-  for (const SetupRecord& record : place.gather(record_of(error_message))) {
+/// Throws SystemError if any rank has gathered an error message. The message comes from the lowest such rank,
+/// and for ranks without an `own` message the error is a base::PeerSystemError.
+void throw_first_error(const std::vector<SetupRecord>& records, const std::string& own) {
+  for (const SetupRecord& record : records) {
     if (text_of(record).empty()) continue;
-    if (error_message.empty()) throw base::PeerSystemError(std::string(text_of(record)));
+    if (own.empty()) throw base::PeerSystemError(std::string(text_of(record)));
     throw SystemError(std::string(text_of(record)));
   }
+}
+
+/// The memory that is free. Reading it from Linux takes several times as long as the rest of a split(). So a
+/// reading stands for a second, as long as the requests since then amount to a small part of it.
+std::uint64_t free_memory_for(std::size_t bytes) {
+  thread_local Seconds expiry{0};
+  thread_local std::uint64_t available = 0;
+  thread_local std::uint64_t requested = 0;
+  const Seconds now = base::SteadyClock().now();
+  requested += bytes;
+  if (now >= expiry || requested > available / 16) {
+    available = base::find_memory().available;
+    requested = bytes;
+    expiry = now + Seconds(1);
+  }
+  return available;
 }
 
 /// Throws SystemError if `total` bytes are not available. Without this check, a later page fault could end
 /// the process with SIGBUS.
 void require_free_memory(std::size_t total, std::uint64_t limit) {
-  const std::uint64_t room = limit > 0 ? limit : base::find_memory().available;
+  const std::uint64_t room = limit > 0 ? limit : free_memory_for(total);
   if (total > room) {
     base::fail<SystemError>(
         "cannot allocate {} bytes of shared memory on {}: only {} bytes are available; "
@@ -97,6 +114,105 @@ void require_free_memory(std::size_t total, std::uint64_t limit) {
   }
 }
 
+/// Returns the message of the SystemError that `action` throws, or nothing.
+template <class Action>
+std::string error_of(const Action& action) {
+  try {
+    action();
+    return {};
+  } catch (const SystemError& error) {
+    return error.what();
+  }
+}
+
+/// One rank's part in ProcessSharer::allocate(). Its public functions are collective.
+///
+/// The memory and the socket have the same random name. So a peer that only claims to be on this machine can
+/// name no other file, and no memory of another job.
+class Handover {
+ public:
+  Handover(const LocalRank& place, std::size_t part_bytes, std::size_t unreserved_bytes, std::uint64_t limit)
+      : place_(place), part_bytes_(part_bytes), unreserved_bytes_(unreserved_bytes), limit_(limit) {}
+
+  /// Creates the memory on rank 0, which the others try to open through /proc.
+  void offer() {
+    std::string text;
+    if (place_.rank == 0) {
+      text = error_of(
+          [this] { memory_ = create_memory(total(), limit_, name_ = DescriptorServer::random_name()); });
+      if (memory_) text = fmt::format("{}{} {} {}", offer_mark, name_, getpid(), memory_.number());
+    }
+    const SetupRecord record = place_.gather(record_of(text))[0];
+    if (place_.rank == 0 && !memory_) throw SystemError(text);
+    if (place_.rank == 0) return;
+    if (record[0] != offer_mark) throw base::PeerSystemError(std::string(text_of(record)));
+    std::istringstream words{std::string(text_of(record).substr(1))};
+    std::int64_t process = 0;
+    std::int64_t number = 0;
+    if ((words >> name_ >> process >> number) && DescriptorServer::is_random_name(name_)) {
+      memory_ = open_memory(process, number, name_);
+      if (!memory_)
+        obstacle_ =
+            errno == ENOENT ? "it has ended, or is in another PID namespace" : base::errno_text(errno);
+    } else {
+      name_.clear();
+      obstacle_ = "its offer is malformed";
+    }
+  }
+
+  /// Returns the mapped memory. Afterwards no rank needs the descriptor of rank 0.
+  std::shared_ptr<Mapping> map() {
+    std::string error = memory_ ? try_to_map() : std::string();
+    std::vector<SetupRecord> outcomes = place_.gather(record_of(memory_ ? error : lacks_memory));
+    if (std::ranges::count(outcomes, lacks_memory, text_of) > 0) {
+      send_through_socket();
+      if (!mapping_ && error.empty()) error = try_to_map();
+      outcomes = place_.gather(record_of(error));
+    }
+    throw_first_error(outcomes, error);
+    return mapping_;
+  }
+
+ private:
+  static constexpr char offer_mark = '+';  ///< no error message begins with it
+  static constexpr std::string_view lacks_memory = "?";
+
+  std::size_t total() const { return part_bytes_ * static_cast<std::size_t>(place_.ranks); }
+
+  /// Returns an error message, or nothing.
+  std::string try_to_map() {
+    if (!memory_)
+      return fmt::format("cannot open the shared memory of rank 0 on {}, as rank {} of {}: {}",
+                         base::host_name(), place_.rank, place_.ranks, obstacle_);
+    return error_of([this] {
+      mapping_ = std::make_shared<Mapping>(memory_.number(), total());
+      reserve_memory(memory_, part_bytes_ * static_cast<std::size_t>(place_.rank),
+                     part_bytes_ - unreserved_bytes_);
+    });
+  }
+
+  /// For ranks that /proc does not let in, such as those in containers of their own.
+  void send_through_socket() {
+    std::optional<DescriptorServer> server;
+    const std::string error = place_.rank == 0 ? error_of([&] { server.emplace(name_); }) : std::string();
+    throw_first_error(place_.gather(record_of(error)), error);
+    const Descriptor connection = !memory_ && !name_.empty() ? connect_to(name_) : Descriptor();
+    const std::vector<SetupRecord> callers = place_.gather(record_of(connection ? lacks_memory : ""));
+    if (server)
+      server->serve(memory_.number(), static_cast<int>(std::ranges::count(callers, lacks_memory, text_of)));
+    if (connection) memory_ = receive_from(connection);
+  }
+
+  const LocalRank& place_;
+  std::size_t part_bytes_;
+  std::size_t unreserved_bytes_;
+  std::uint64_t limit_;
+  std::string name_;      ///< empty if the offer is malformed
+  std::string obstacle_;  ///< why /proc did not work
+  Descriptor memory_;
+  std::shared_ptr<Mapping> mapping_;
+};
+
 /// See make_process_memory_factory().
 class ProcessSharer final : public SharedMemoryFactory {
  public:
@@ -104,91 +220,14 @@ class ProcessSharer final : public SharedMemoryFactory {
 
   std::shared_ptr<SharedMemory> allocate(const LocalRank& place, std::size_t part_bytes,
                                          std::size_t unreserved_bytes) override {
-    const std::size_t total = part_bytes * static_cast<std::size_t>(place.ranks);
-    const Descriptor memory = place.rank == 0 ? create_and_send(place, total) : receive(place);
-    std::shared_ptr<Mapping> mapping;
-    std::string error_message;
-    try {
-      mapping = std::make_shared<Mapping>(memory.number(), total);
-      reserve_memory(memory, part_bytes * static_cast<std::size_t>(place.rank),
-                     part_bytes - unreserved_bytes);
-    } catch (const SystemError& error) {
-      error_message = error.what();
-    }
-    throw_if_any_failed(place, error_message);
-    probe(place, *mapping, part_bytes);
+    Handover handover(place, part_bytes, unreserved_bytes, limit_);
+    handover.offer();
+    const std::shared_ptr<Mapping> mapping = handover.map();
     mapping->protect_from_children();
     return mapping;
   }
 
  private:
-  /// Creates the memory on rank 0 and sends its descriptor to the other ranks. Collective with receive().
-  Descriptor create_and_send(const LocalRank& place, std::size_t total) const {
-    Descriptor memory;
-    std::optional<DescriptorServer> server;
-    std::string error_message;
-    try {
-      memory = create_memory(total, limit_, server.emplace().name());
-    } catch (const SystemError& error) {
-      error_message = error.what();
-    }
-    throw_if_any_failed(place, error_message);
-    place.gather(record_of(fmt::format("{} {} {}", server->name(), getpid(), memory.number())));
-    int callers = 0;
-    for (const SetupRecord& record : place.gather(SetupRecord{})) callers += record[0] == 'c' ? 1 : 0;
-    server->serve(memory.number(), callers);
-    throw_if_any_failed(place,
-                        "");  // now every rank has opened the memory, and this descriptor may be closed
-    return memory;
-  }
-
-  /// Receives the descriptor from rank 0. Collective with create_and_send().
-  ///
-  /// The socket and the memory have the same random name. So a peer that only claims to be on this machine
-  /// can name no other file, and no memory of another job.
-  static Descriptor receive(const LocalRank& place) {
-    throw_if_any_failed(place, "");
-    std::istringstream offer{std::string(text_of(place.gather(SetupRecord{})[0]))};
-    std::string name;
-    std::int64_t process = 0;
-    std::int64_t number = 0;
-    const bool is_valid = (offer >> name >> process >> number) && DescriptorServer::is_random_name(name);
-    const Descriptor connection = is_valid ? connect_to(name) : Descriptor();
-    place.gather(record_of(connection ? "connected" : ""));
-    Descriptor memory = connection ? receive_from(connection) : Descriptor();
-    if (!memory && is_valid) memory = open_memory(process, number, name);
-    std::string error_message;
-    if (!memory) {
-      const std::string reason = !is_valid         ? "its offer is malformed"
-                                 : errno == ENOENT ? "it has ended, or is in another PID namespace"
-                                                   : base::errno_text(errno);
-      error_message = fmt::format("cannot open the shared memory of rank 0 on {}, as rank {} of {}: {}",
-                                  base::host_name(), place.rank, place.ranks, reason);
-    }
-    throw_if_any_failed(place, error_message);
-    return memory;
-  }
-
-  /// Tests that every rank reads what the next one has written. Reading all parts would map pages of each.
-  static void probe(const LocalRank& place, const Mapping& mapping, std::size_t part_bytes) {
-    const auto word = [&](Rank rank) {
-      return reinterpret_cast<volatile std::uint64_t*>(mapping.data() +
-                                                       part_bytes * static_cast<std::size_t>(rank));
-    };
-    std::uint64_t nonce = 0;
-    if (getrandom(&nonce, sizeof nonce, 0) != sizeof nonce) nonce = static_cast<std::uint64_t>(getpid());
-    *word(place.rank) = nonce;
-    std::string error_message;
-    const auto all = place.gather(record_of(fmt::format("{}", nonce)));
-    const Rank next = (place.rank + 1) % place.ranks;
-    if (fmt::format("{}", *word(next)) != text_of(all[static_cast<std::size_t>(next)]))
-      error_message = fmt::format("shared memory does not work on {}: rank {} cannot read what rank {} wrote",
-                                  base::host_name(), place.rank, next);
-    throw_if_any_failed(place, error_message);
-    *word(place.rank) = 0;
-    place.gather(SetupRecord{});
-  }
-
   std::uint64_t limit_;
 };
 

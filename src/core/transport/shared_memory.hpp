@@ -54,8 +54,8 @@ class SharedMemoryFactory : private base::NonCopyable {
 /// there is none. Before Linux 5.14 it does nothing, and pages are allocated when they are first used.
 void commit_memory(std::span<std::byte> memory);
 
-/// Shares memory between processes. Rank 0 creates a memfd and sends its descriptor to the others over a Unix
-/// socket. If that fails, they open it through /proc.
+/// Shares memory between processes. Rank 0 creates a memfd, and the others open it through /proc. If that
+/// fails, they get its descriptor over a Unix socket.
 ///
 /// `limit` is the largest size of a block in bytes. If it is 0, the free memory of the machine and of the
 /// control group is the limit.

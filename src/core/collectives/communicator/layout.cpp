@@ -2,7 +2,6 @@
 // memory and the communicators of the levels.
 #include <algorithm>
 #include <array>
-#include <mutex>
 #include <thread>
 #include <utility>
 
@@ -41,14 +40,22 @@ transport::LocalRank CommunicatorState::place() {
 
 void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> memory_factory,
                                 std::int32_t node_index, std::int32_t site_index) {
+  find_layout(std::move(memory_factory), node_index, site_index);
+  connect_mailbox();
+}
+
+void CommunicatorState::find_layout(std::shared_ptr<transport::SharedMemoryFactory> memory_factory,
+                                    std::int32_t node_index, std::int32_t site_index) {
   memory_factory_ = std::move(memory_factory);
   node_index_ = node_index;
   site_index_ = site_index;
   laid_out_ = true;
-  const std::array own{node_index, site_index};
+  const std::array own{node_index, site_index, runtime_->cache};
   const auto places = size() > 1 ? allgather_arrays(*this, own, DType::i32, "layout") : std::vector(1, own);
   std::vector<std::int32_t> site_indices;
-  for (const auto& [node, site] : places) {
+  std::vector<std::int32_t> caches;
+  for (const auto& [node, site, cache] : places) {
+    caches.push_back(cache);
     node_indices_.push_back(node);
     site_indices.push_back(site);
   }
@@ -56,9 +63,8 @@ void CommunicatorState::lay_out(std::shared_ptr<transport::SharedMemoryFactory> 
   if (size() == 1) return;
   if (topology_.nodes() > 1)
     p2p_.selector().set_remote(runtime_->slowest_link(topology_.sites), topology_.consecutive_ranks());
-  if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place());
+  if (memory_factory_ && topology_.nodes() == 1) shm_.open(*memory_factory_, place(), caches);
   if (topology_.has_levels()) connect_levels();
-  connect_mailbox();
   if (runtime_->profile) selector_.use_profile(*runtime_->profile, topology_);
   logs_choices_ = runtime_->log.is_enabled(base::Level::info);
   for (const Stage& stage : stages_) {
@@ -71,12 +77,7 @@ void CommunicatorState::connect_mailbox() {
   if (shm_.group()) return mailbox_->use_shared_memory(shm_.group(), all_ranks(size()));
   if (stages_.empty() || !stages_.front().communicator) return;
   const auto& [node, ranks] = stages_.front();
-  if (!node->shm_.group()) return;
-  {
-    const std::scoped_lock lock(runtime_->progress->lock());
-    runtime_->progress->remove_service(*node->mailbox_);
-  }
-  mailbox_->use_shared_memory(node->shm_.group(), ranks);
+  if (node->shm_.group()) mailbox_->use_shared_memory(node->shm_.group(), ranks);
 }
 
 NetworkInfo CommunicatorState::network() const {
@@ -124,7 +125,7 @@ void CommunicatorState::connect_inner_level(std::size_t level) {
       part->p2p_.selector().set_remote(runtime_->link_between_nodes());
       continue;
     }
-    part->lay_out(memory_factory_, node_index_, site_index_);
+    part->find_layout(memory_factory_, node_index_, site_index_);
     if (part->shm_group() != nullptr) detector_.post_to_node(*part->shm_group());
   }
   if (down.shm_group() != nullptr && up.shm_group() != nullptr)

@@ -518,9 +518,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start_or_complete(const Call&
     monitor_->note_advance();
     return nullptr;
   }
-  auto operation =
-      std::make_unique<shm::SharedMemoryOperation>(*group, runtime_->thresholds, call, sequence, signature);
-  operation->keep_counts();
+  auto operation = shm_.operation_for({.call = call, .sequence = sequence, .signature = signature});
   operation->skip_announcement();
   return add(std::move(operation), limit_of(call, timeout()), AddOptions::By::caller_if_free, sequence);
 }

@@ -213,6 +213,9 @@ class CommunicatorState final : public BackendContext {
   std::vector<Backend*> all_backends();
   void require_same_bytes(std::uint64_t bytes);
   std::shared_ptr<std::byte> allocate_over_nodes(std::size_t bytes);
+  /// The same as lay_out(), for a communicator that sends no point-to-point messages.
+  void find_layout(std::shared_ptr<transport::SharedMemoryFactory> memory_factory, std::int32_t node_index,
+                   std::int32_t site_index);
   void connect_mailbox();
   void connect_levels();
   void connect_inner_level(std::size_t level);

@@ -5,6 +5,12 @@
 #include "collectives/mailbox/repeat.hpp"
 
 namespace tutti::collectives {
+namespace {
+
+/// The most passes of make_room(), so that an endless stream of messages does not hold up the wait.
+constexpr int passes_for_room = 64;
+
+}  // namespace
 
 Mailbox::Mailbox(FailureDetector& detector, std::shared_ptr<ProgressEngine> progress, base::Log log)
     : detector_(detector),
@@ -39,13 +45,12 @@ Status Mailbox::advance() {
 
 void Mailbox::make_room() {
   if (!inbox_->has_overflowed() && !inbox_->has_detours()) return;
-  // The sender has committed the memory. The limit keeps an endless stream of messages from holding up the
-  // wait.
+  // The sender has committed the memory.
   int passes = 0;
   repeat_while_moving(progress_->spins() / 8, [&] {
     const bool has_received = collect(/*empties_inbox=*/true);
     if (!advance_queues() && !has_received) return Status::waiting;
-    return ++passes < 64 ? Status::progressed : Status::complete;
+    return ++passes < passes_for_room ? Status::progressed : Status::complete;
   });
 }
 

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "collectives/failure_detector.hpp"
+#include "collectives/mailbox/buffer_claims.hpp"
 #include "collectives/mailbox/matcher.hpp"
 #include "collectives/mailbox/requests.hpp"
 #include "collectives/progress_engine.hpp"
@@ -148,8 +149,7 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
   Traffic traffic_;
   Matcher matcher_;
   std::optional<transport::UserMessage> taken_;  ///< from the transport, while older messages precede it
-  std::weak_ptr<ReceiveRequest> last_started_;
-  const std::byte* last_buffer_ = nullptr;             ///< of `last_started_`
+  BufferClaims claims_;
   std::map<Rank, SendQueue> queues_;                   ///< the sends that wait for room in an inbox
   std::list<std::shared_ptr<SendRequest>> transfers_;  ///< the sends in the transport
   std::vector<MessageRequest*> open_;

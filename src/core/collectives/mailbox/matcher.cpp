@@ -16,7 +16,7 @@ void take_back(Message& message, const PostedReceive& receive) {
 }
 
 bool may_write(const PostedReceive& receive, std::size_t bytes) {
-  return receive.accepts(bytes) && !receive.is_superseded;
+  return receive.accepts(bytes) && !receive.is_deferred;
 }
 
 }  // namespace
@@ -44,9 +44,9 @@ void Matcher::withdraw(PostedReceive& receive) {
   place(std::move(message), next);
 }
 
-void Matcher::supersede(PostedReceive& receive) {
+void Matcher::defer(PostedReceive& receive) {
   if (receive.message) take_back(*receive.message, receive);
-  receive.is_superseded = true;
+  receive.is_deferred = true;
 }
 
 void Matcher::add(transport::UserMessage message) {

@@ -39,7 +39,7 @@ struct PostedReceive {
   std::size_t element_bytes = 0;
   std::uint64_t number = 0;  ///< in the order of posting
   std::optional<Message> message = {};
-  bool is_superseded = false;  ///< see Matcher::supersede()
+  bool is_deferred = false;  ///< see Matcher::defer()
 
   bool accepts(std::size_t bytes) const {
     return bytes == data.size() || (bytes < data.size() && element_bytes != 0 && bytes % element_bytes == 0);
@@ -100,9 +100,9 @@ class Matcher : private base::NonCopyable {
   /// what has arrived. If there is no memory for that, the message is dropped, and std::bad_alloc is thrown.
   void withdraw(PostedReceive& receive);
 
-  /// Keeps the message of a receive out of its buffer, which a later receive uses too. A program that polls
-  /// by assigning a new receive to its handle does that, and the older receive is withdrawn right afterwards.
-  static void supersede(PostedReceive& receive);
+  /// Keeps the message of a receive in memory of its own, because another receive uses the same buffer. The
+  /// caller copies it to the buffer when the program learns of it.
+  static void defer(PostedReceive& receive);
 
   /// Adds a whole message.
   void add(transport::UserMessage message);
@@ -121,7 +121,8 @@ class Matcher : private base::NonCopyable {
   /// Whether a message waits for a receive.
   bool has_messages() const { return !unmatched_.empty(); }
 
-  /// Returns a receive whose message is complete, or null. If it accepts the message, that is in its buffer.
+  /// Returns a receive whose message is complete, or null. If it accepts the message and is not deferred,
+  /// that is in its buffer.
   PostedReceive* take_complete();
 
  private:

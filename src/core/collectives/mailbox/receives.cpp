@@ -22,6 +22,7 @@ void Mailbox::receive(const MessageCall& call, std::span<std::byte> data, const 
   for (; spins > 0 && inbox_->peek() == nullptr; --spins) base::pause_processor();
   {
     const base::Lock lock(progress_->lock());
+    request.is_deferred = claims_.clear(data);
     if (is_local && take_directly(request)) return;
     post(request);
   }
@@ -52,11 +53,8 @@ std::shared_ptr<Awaitable> Mailbox::start_receive(const MessageCall& call, std::
   request->mailbox_owner = shared_from_this();
   {
     const base::Lock lock(progress_->lock());
-    if (std::exchange(last_buffer_, data.data()) == data.data() && !data.empty()) {
-      const std::shared_ptr<ReceiveRequest> last = last_started_.lock();
-      if (last && !last->is_reported) Matcher::supersede(*last);
-    }
-    last_started_ = request;
+    request->is_deferred = claims_.clear(data);
+    claims_.add(request);
     post(*request);
   }
   try {

@@ -27,7 +27,7 @@ std::string describe(const MessageCall& call, const transport::Transport& transp
 void MessageRequest::wait() {
   mailbox.progress_->habit().note_return();
   if (!is_finished) mailbox.wait_for(*this);
-  if (!is_reported.exchange(true)) forget_message();
+  report();
   if (!error) return;
   if (!call.is_send) mailbox.unseen_->mark_seen();
   std::rethrow_exception(error);
@@ -36,8 +36,20 @@ void MessageRequest::wait() {
 bool MessageRequest::test() {
   if (!is_finished) mailbox.progress_->try_advance_all();
   if (!is_finished) return false;
-  if (!error && !is_reported.exchange(true)) forget_message();
+  if (!error) report();
   return true;
+}
+
+void ReceiveRequest::report() {
+  if (!is_deferred) {
+    if (!is_reported.exchange(true)) message.reset();
+    return;
+  }
+  // The lock keeps a second thread from returning before the copy is complete.
+  const base::Lock lock(mailbox.progress_->lock());
+  if (is_reported.exchange(true)) return;
+  if (!error) std::copy_n(message->storage.get(), message->bytes, data.data());
+  message.reset();
 }
 
 void ReceiveRequest::release(bool /*unwinding*/) {

@@ -47,8 +47,8 @@ struct MessageRequest : Awaitable {
   void wait() override;
   bool test() override;
 
-  /// Called once, when the program has learned the result.
-  virtual void forget_message() {}
+  /// Called whenever the program learns the result.
+  virtual void report() {}
 
   Mailbox& mailbox;
   std::shared_ptr<Mailbox> mailbox_owner;  ///< set if a handle may outlive the communicator
@@ -59,7 +59,6 @@ struct MessageRequest : Awaitable {
   std::optional<Seconds> gone_since;  ///< when the other end was first found to be gone
   std::exception_ptr error;           ///< final as soon as `is_finished` is set
   std::atomic<bool> is_finished = false;
-  std::atomic<bool> is_reported = false;
 };
 
 /// A send stays open after its timeout, until its message has left the process.
@@ -84,10 +83,10 @@ struct ReceiveRequest final : MessageRequest, PostedReceive {
         envelope(facts) {}
 
   void release(bool unwinding) override;
-
-  void forget_message() override { message.reset(); }
+  void report() override;
 
   const Envelope envelope;
+  std::atomic<bool> is_reported = false;
 };
 
 }  // namespace tutti::collectives

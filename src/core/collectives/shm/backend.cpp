@@ -46,7 +46,8 @@ SharedMemoryBackend::SharedMemoryBackend(BackendContext& communicator)
     : runtime_(communicator.runtime()), detector_(communicator.detector()) {}
 
 /// Tries smaller and smaller buffers, because containers often limit the size of shared memory.
-void SharedMemoryBackend::open(transport::SharedMemoryFactory& factory, const transport::LocalRank& place) {
+void SharedMemoryBackend::open(transport::SharedMemoryFactory& factory, const transport::LocalRank& place,
+                               std::span<const std::int32_t> caches) {
   std::vector<std::string> names;
   for (Rank r = 0; r < place.ranks; ++r) names.push_back(detector_.transport().describe(r));
   std::string reason;
@@ -56,7 +57,7 @@ void SharedMemoryBackend::open(transport::SharedMemoryFactory& factory, const tr
                                                                       : oversubscribed_buffer_bytes;
   for (std::size_t buffer_bytes = first; buffer_bytes >= min_buffer_bytes; buffer_bytes /= 2) {
     try {
-      group_ = std::make_shared<Group>(factory, place, buffer_bytes, names);
+      group_ = std::make_shared<Group>(factory, place, buffer_bytes, names, caches);
       detector_.use_board(group_.get());
       return;
     } catch (const SystemError& error) {

@@ -1,6 +1,8 @@
 #pragma once
 
+#include <cstdint>
 #include <memory>
+#include <span>
 #include <string>
 #include <string_view>
 
@@ -22,8 +24,9 @@ class SharedMemoryBackend final : public Backend {
   explicit SharedMemoryBackend(BackendContext& communicator);
 
   /// Allocates the shared memory, if all ranks are on one node. Collective. If this fails, logs a warning;
-  /// the backend then supports no call.
-  void open(transport::SharedMemoryFactory& factory, const transport::LocalRank& place);
+  /// the backend then supports no call. `caches` has the base::shared_cache() of each rank.
+  void open(transport::SharedMemoryFactory& factory, const transport::LocalRank& place,
+            std::span<const std::int32_t> caches);
 
   /// The shared memory. Null if the ranks do not share any.
   const std::shared_ptr<Group>& group() const { return group_; }
@@ -36,7 +39,9 @@ class SharedMemoryBackend final : public Backend {
 
   Seconds predict(const Call& call) override;
 
-  std::unique_ptr<Operation> start(const NumberedCall& call) override {
+  std::unique_ptr<Operation> start(const NumberedCall& call) override { return operation_for(call); }
+
+  std::unique_ptr<SharedMemoryOperation> operation_for(const NumberedCall& call) {
     auto operation = std::make_unique<SharedMemoryOperation>(*group_, runtime_.thresholds, call.call,
                                                              call.sequence, call.signature);
     operation->keep_counts();

@@ -11,8 +11,8 @@
 #include "transport/transport.hpp"
 
 /// The flags and counters with which the ranks of a node synchronize in shared memory. Each rank has one
-/// Control object and is the only writer of it, except for `doorbell`, `slots` and `inbox`. Counters only
-/// grow, so they are never reset, and a rank that reads an old value only waits longer.
+/// Control object and is the only writer of it, except for `doorbell`, `slots`, `inbox` and the parts of the
+/// ArrivalTree. Its counters only grow, so a rank that reads an old value only waits longer.
 namespace tutti::collectives::shm {
 
 /// Number of slots of each rank, which operations use alternately. Two are enough: a rank that starts
@@ -41,6 +41,13 @@ struct alignas(128) PaddedCounter {
   std::atomic<std::uint64_t> value;
 };
 
+/// Says that all ranks have announced an operation; see ArrivalTree.
+struct alignas(128) Release {
+  std::atomic<std::uint64_t> operation;  ///< 1 + number of the operation; written after `signatures`
+  std::uint64_t signatures;              ///< the sum of the hashes of all ranks
+  Doorbell doorbell;
+};
+
 /// A call of a rank, for error reports. All words are atomic, since other ranks may read them during a write.
 struct CallRecord {
   std::atomic<std::uint64_t> operation;  ///< 1 + number of the call in its communicator
@@ -64,11 +71,14 @@ struct alignas(128) RankStatus {
 struct Control {
   std::array<ArrivalSlot, slots_per_rank> slots;  ///< Group::slot() tells which rank writes them
   PaddedCounter staged;                           ///< chunks that this rank has copied to its staging buffers
-  PaddedCounter reduced;                          ///< chunks of which this rank has reduced its slice
+  PaddedCounter summed;    ///< chunks of which it has added its slice for its group; see SummingGroups
+  PaddedCounter reduced;   ///< chunks of which this rank has reduced its slice
   PaddedCounter consumed;  ///< chunks that this rank no longer reads; lags after short operations
   PaddedCounter copied;    ///< 1 + number of the last operation in which this rank copied input to output
   PaddedCounter
       done;  ///< 1 + number of the last operation after which this rank no longer uses buffers of others
+  PaddedCounter meeting;  ///< a counter of the ArrivalTree
+  Release release;        ///< only that of rank 0 is used
   RankStatus status;
   InboxState inbox;
 };

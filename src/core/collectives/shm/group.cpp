@@ -4,6 +4,8 @@
 
 #include <utility>
 
+#include "collectives/shm/summing_groups.hpp"
+
 namespace tutti::collectives::shm {
 namespace {
 
@@ -14,57 +16,68 @@ constexpr std::size_t to_pages(std::size_t bytes) {
   return (bytes + page - 1) / page * page;
 }
 
+/// The flags of all ranks would compete for one set of the L1 cache if they had the same offset in a page.
+Control* control_in(std::byte* part, Rank rank) {
+  constexpr std::size_t offsets = (to_pages(sizeof(Control)) - sizeof(Control)) / alignof(Control) + 1;
+  static_assert(offsets >= 16);
+  return reinterpret_cast<Control*>(part + static_cast<std::size_t>(rank) % offsets * alignof(Control));
+}
+
 /// The part of each rank contains its Control object, its staging buffers, and from here on its inbox.
 constexpr std::size_t inbox_offset(std::size_t buffer_bytes) {
   return to_pages(sizeof(Control)) + Group::buffers_per_rank * buffer_bytes;
 }
 
-/// Most communicators carry no point-to-point messages, so the inboxes are not reserved.
+/// Staging buffers and inboxes are reserved at their first use. Many communicators need neither, and
+/// reserving them would take longer than all the rest of a split().
 std::shared_ptr<transport::SharedMemory> allocate_parts(transport::SharedMemoryFactory& factory,
                                                         const transport::LocalRank& place,
                                                         std::size_t buffer_bytes) {
   const std::size_t part = inbox_offset(buffer_bytes) + Inbox::memory_bytes(buffer_bytes, place.ranks);
-  auto memory =
-      factory.allocate(place, part, /*unreserved_bytes=*/Inbox::memory_bytes(buffer_bytes, place.ranks));
+  auto memory = factory.allocate(place, part, /*unreserved_bytes=*/part - to_pages(sizeof(Control)));
   Inbox::initialize(
-      reinterpret_cast<Control*>(memory->data() + part * static_cast<std::size_t>(place.rank))->inbox);
+      control_in(memory->data() + part * static_cast<std::size_t>(place.rank), place.rank)->inbox);
   return memory;
 }
 
 }  // namespace
 
 Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::LocalRank& place,
-             std::size_t buffer_bytes, std::vector<std::string> names)
+             std::size_t buffer_bytes, std::vector<std::string> names, std::span<const std::int32_t> caches)
     : staged(static_cast<std::size_t>(place.ranks)),
+      summed(staged),
       reduced(staged),
       consumed(staged),
       done(staged),
       rank_(place.rank),
       ranks_(place.ranks),
       buffer_bytes_(to_pages(buffer_bytes)),
+      summing_size_(SummingGroups::size_for(caches)),
       memory_(allocate_parts(memory_factory, place, buffer_bytes_)),
       scratch_(static_cast<std::size_t>(place.ranks)),
       heap_(std::make_shared<SymmetricHeap>(place.rank, place.ranks)),
       names_(std::move(names)),
       process_monitor_(place) {  // a collective, so all inboxes are initialized afterwards
   const std::size_t part = memory_->bytes() / static_cast<std::size_t>(ranks_);
-  for (std::size_t r = 0; r < scratch_.size(); ++r) {
-    std::byte* const start = memory_->data() + part * r;
-    controls_.push_back(reinterpret_cast<Control*>(start));
+  std::vector<std::pair<std::byte*, Control*>> parts;
+  for (Rank r = 0; r < ranks_; ++r) {
+    std::byte* const start = memory_->data() + part * static_cast<std::size_t>(r);
+    controls_.push_back(control_in(start, r));
+    parts.emplace_back(start, controls_.back());
     inboxes_.emplace_back(controls_.back()->inbox, start + inbox_offset(buffer_bytes_), buffer_bytes_,
                           ranks_);
   }
+  if (ranks_ > few_ranks) tree_.emplace(rank_, caches, controls_);
   // In a group of exactly two, the ranks exchange their buffers and slots after each use, so that each writes
   // where it has last read. These cache lines are already in its own cache, and do not have to be fetched
   // from the other core. The tables therefore describe two consecutive uses.
-  std::vector<Control*> parts = controls_;
   for (int use = 0; use < 2; ++use) {
     for (std::size_t buffer = 0; buffer < buffers_per_rank; ++buffer) {
       const std::size_t offset = to_pages(sizeof(Control)) + buffer * buffer_bytes_;
-      for (Control* start : parts) staging_buffers_.push_back(reinterpret_cast<std::byte*>(start) + offset);
+      for (const auto& [start, control] : parts) staging_buffers_.push_back(start + offset);
     }
     for (std::size_t index = 0; index < slots_per_rank; ++index) {
-      for (Control* control : parts) slots_.push_back(&control->slots[index]);
+      for (const auto& [start, control] : parts) slots_.push_back(&control->slots[index]);
     }
     if (ranks_ == 2) std::swap(parts[0], parts[1]);
   }
@@ -72,6 +85,22 @@ Group::Group(transport::SharedMemoryFactory& memory_factory, const transport::Lo
     short_payloads_.push_back(arrival->short_payload.data());
     payloads_.push_back(arrival->payload.data());
   }
+}
+
+std::byte* Group::buffer_to_fill(std::uint64_t chunk) {
+  std::byte* const buffer = staging_buffers(chunk)[static_cast<std::size_t>(rank_)];
+  bool& is_committed = is_committed_[chunk % is_committed_.size()];
+  if (!is_committed) transport::commit_memory({buffer, buffer_bytes_});
+  is_committed = true;
+  return buffer;
+}
+
+Rank Group::first_absent(std::uint64_t operation) const {
+  Rank r = 0;
+  while (r + 1 < ranks_ &&
+         (r == rank_ || slot(operation, r).operation.load(std::memory_order_acquire) > operation))
+    ++r;
+  return r;
 }
 
 std::string Group::describe_calls(bool are_parts) {

@@ -1,5 +1,6 @@
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
@@ -11,6 +12,7 @@
 #include <vector>
 
 #include "collectives/failure_detector.hpp"
+#include "collectives/shm/arrival_tree.hpp"
 #include "collectives/shm/control.hpp"
 #include "collectives/shm/symmetric_heap.hpp"
 #include "collectives/signature.hpp"
@@ -25,16 +27,22 @@ namespace tutti::collectives::shm {
 class Group final : public FailureBoard {
  public:
   /// Allocates the shared memory. Collective. `buffer_bytes` is the size of a staging buffer, `names`
-  /// contains a description of each rank for error messages. Throws SystemError on every rank if memory
-  /// cannot be shared.
+  /// contains a description of each rank for error messages, and `caches` its base::shared_cache(). Throws
+  /// SystemError on every rank if memory cannot be shared.
   Group(transport::SharedMemoryFactory& memory_factory, const transport::LocalRank& place,
-        std::size_t buffer_bytes, std::vector<std::string> names);
+        std::size_t buffer_bytes, std::vector<std::string> names, std::span<const std::int32_t> caches);
 
   Rank rank() const { return rank_; }
 
   Rank ranks() const { return ranks_; }
 
   std::size_t buffer_bytes() const { return buffer_bytes_; }
+
+  /// See SummingGroups::size_for().
+  Rank summing_size() const { return summing_size_; }
+
+  /// Null if the ranks are so few that each reads the slots of all others.
+  const ArrivalTree* tree() const { return tree_ ? &*tree_ : nullptr; }
 
   /// The flags that this rank writes.
   Control& own() { return *controls_[static_cast<std::size_t>(rank_)]; }
@@ -48,6 +56,9 @@ class Group final : public FailureBoard {
   std::span<std::byte* const> staging_buffers(std::uint64_t chunk) const {
     return row(staging_buffers_, chunk % (2 * buffers_per_rank));
   }
+
+  /// The staging buffer of this rank for a chunk. Throws SystemError if there is no memory at its first use.
+  std::byte* buffer_to_fill(std::uint64_t chunk);
 
   /// The slot in which a rank announces an operation. Slots change their writer as staging buffers do.
   ArrivalSlot& slot(std::uint64_t operation, Rank rank) const {
@@ -80,20 +91,18 @@ class Group final : public FailureBoard {
     ArrivalSlot& arrival = slot(operation, rank_);
     arrival.signature = signature_hash;
     arrival.operation.store(operation + 1, std::memory_order_release);
+    if (tree_) tree_->arrive(operation, signature_hash);
     wake();
   }
+
+  /// The first other rank that has not announced an operation, or else the last rank.
+  Rank first_absent(std::uint64_t operation) const;
 
   /// Records that this rank has finished its current collective. Its next queued collective may then start.
   void leave() { own().status.left.store(++current, std::memory_order_release); }
 
   /// Wakes all ranks that sleep until this one makes progress.
   void wake() { own().status.doorbell.ring(); }
-
-  /// Sleeps until `rank` calls wake(), but not longer than `timeout`. Returns at once if `ready()` is true.
-  template <class Ready>
-  void sleep_for(Rank rank, Seconds timeout, const Ready& ready) {
-    of(rank).status.doorbell.sleep(timeout, ready);
-  }
 
   /// The point-to-point messages to a rank. They are independent of the collectives.
   Inbox& inbox(Rank rank) { return inboxes_[static_cast<std::size_t>(rank)]; }
@@ -126,6 +135,7 @@ class Group final : public FailureBoard {
   /// Lower bounds on every rank's counters, as last read or as implied by an announcement. They save reads of
   /// shared cache lines.
   std::vector<std::uint64_t> staged;
+  std::vector<std::uint64_t> summed;
   std::vector<std::uint64_t> reduced;
   std::vector<std::uint64_t> consumed;
   std::vector<std::uint64_t> done;
@@ -143,10 +153,13 @@ class Group final : public FailureBoard {
   Rank rank_;
   Rank ranks_;
   std::size_t buffer_bytes_;
+  Rank summing_size_;
   std::shared_ptr<transport::SharedMemory> memory_;
   std::vector<Control*> controls_;
+  std::optional<ArrivalTree> tree_;
   std::vector<Inbox> inboxes_;
   std::vector<std::byte*> staging_buffers_;
+  std::array<bool, 2 * buffers_per_rank> is_committed_{};  ///< for the rows of that table
   std::vector<ArrivalSlot*> slots_;
   std::vector<std::byte*> short_payloads_;
   std::vector<std::byte*> payloads_;

@@ -14,6 +14,25 @@ namespace tutti::collectives::shm {
 using schedule::Collective;
 using transport::ControlMessage;
 
+namespace {
+
+constexpr auto every_rank = [](Rank /*rank*/) { return true; };
+
+}  // namespace
+
+template <class Predicate>
+bool SharedMemoryOperation::all_reached(PaddedCounter Control::*member, std::vector<std::uint64_t>& seen,
+                                        std::uint64_t value, const Predicate& matters) {
+  for (Rank r = 0; r < group_.ranks(); ++r) {
+    std::uint64_t& known = seen[static_cast<std::size_t>(r)];
+    if (known >= value || r == group_.rank() || !matters(r)) continue;
+    const std::atomic<std::uint64_t>& counter = (group_.of(r).*member).value;
+    known = std::max(known, counter.load(std::memory_order_acquire));
+    if (known < value) return blocked(r, counter, value);
+  }
+  return true;
+}
+
 SharedMemoryOperation::SharedMemoryOperation(Group& group, const SizeThresholds& thresholds, const Call& call,
                                              std::uint32_t sequence, const transport::Signature& signature)
     : group_(group),
@@ -23,7 +42,7 @@ SharedMemoryOperation::SharedMemoryOperation(Group& group, const SizeThresholds&
       signature_(signature),
       signature_hash_(hash_of(signature)),
       number_(group.next++),
-      chunks_(call_, group.rank(), group.ranks(), group.buffer_bytes(), thresholds) {
+      chunks_(call_, group.rank(), group.ranks(), group.buffer_bytes(), thresholds, group.summing_size()) {
   if (prefers_direct_access()) find_addresses();
 }
 
@@ -65,7 +84,7 @@ Status SharedMemoryOperation::advance() {
   }
   if (phase_ == Phase::staging) {
     if (advance_staging()) progressed = true;
-  } else if (phase_ == Phase::leaving && all_reached(&Control::done, group_.done, stamp())) {
+  } else if (phase_ == Phase::leaving && all_reached(&Control::done, group_.done, stamp(), every_rank)) {
     finish();
   }
   if (phase_ == Phase::done) return Status::complete;
@@ -126,6 +145,10 @@ void SharedMemoryOperation::enter() {
 }
 
 bool SharedMemoryOperation::all_arrived() {
+  if (const ArrivalTree* const tree = group_.tree()) {
+    if (!reached(0, tree->release().operation, stamp())) return false;
+    if (tree->is_unanimous(signature_hash_)) return true;  // otherwise the slots tell who differs
+  }
   for (; arrived_ < group_.ranks(); ++arrived_) {
     if (arrived_ == group_.rank()) continue;
     const ArrivalSlot& slot = group_.slot(number_, arrived_);
@@ -151,29 +174,9 @@ bool SharedMemoryOperation::blocked(Rank rank, const std::atomic<std::uint64_t>&
   return false;
 }
 
-bool SharedMemoryOperation::all_reached(PaddedCounter Control::*member, std::vector<std::uint64_t>& seen,
-                                        std::uint64_t value) {
-  for (Rank r = 0; r < group_.ranks(); ++r) {
-    std::uint64_t& known = seen[static_cast<std::size_t>(r)];
-    if (known >= value || r == group_.rank()) continue;
-    const std::atomic<std::uint64_t>& counter = (group_.of(r).*member).value;
-    const std::uint64_t now = counter.load(std::memory_order_acquire);
-    if (now < value) return blocked(r, counter, value);
-    known = now;
-  }
-  return true;
-}
-
 bool SharedMemoryOperation::is_staged(std::uint64_t chunk) {
-  const std::uint64_t wanted = first_chunk_ + chunk + 1;
-  for (Rank r = 0; r < group_.ranks(); ++r) {
-    std::uint64_t& known = group_.staged[static_cast<std::size_t>(r)];
-    if (known >= wanted || r == group_.rank() || !chunks_.reads_from(r, chunk)) continue;
-    const std::atomic<std::uint64_t>& counter = group_.of(r).staged.value;
-    known = std::max(known, counter.load(std::memory_order_acquire));
-    if (known < wanted) return blocked(r, counter, wanted);
-  }
-  return true;
+  return all_reached(&Control::staged, group_.staged, first_chunk_ + chunk + 1,
+                     [&](Rank rank) { return chunks_.reads_from(rank, chunk); });
 }
 
 void SharedMemoryOperation::publish(PaddedCounter Control::*member, std::uint64_t value) {
@@ -190,7 +193,7 @@ bool SharedMemoryOperation::advance_staging() {
   while (consumed() < chunks_.count()) {
     blocked_on_ = nullptr;
     const bool has_staged_ahead = staged_ < consumed() + 2 && try_stage();
-    if (!has_staged_ahead && !try_gather() && !try_reduce() && !try_stage()) return progressed;
+    if (!has_staged_ahead && !try_gather() && !try_reduce() && !try_sum() && !try_stage()) return progressed;
     progressed = true;
   }
   group_.chunks += chunks_.count();
@@ -206,18 +209,33 @@ bool SharedMemoryOperation::try_stage() {
   const std::uint64_t chunk = first_chunk_ + staged_;
   const bool buffer_is_free =
       chunk < Group::buffers_per_rank || !chunks_.writes() ||
-      all_reached(&Control::consumed, group_.consumed, chunk + 1 - Group::buffers_per_rank);
+      all_reached(&Control::consumed, group_.consumed, chunk + 1 - Group::buffers_per_rank, every_rank);
   if (!buffer_is_free) return false;
-  chunks_.stage(staged_++, group_.staging_buffers(chunk)[static_cast<std::size_t>(group_.rank())]);
+  if (chunks_.writes()) chunks_.stage(staged_, group_.buffer_to_fill(chunk));
+  ++staged_;
   // The announcement tells of a chunk that is staged before it; see note_staged().
   if (chunks_.writes() && phase_ != Phase::queued) publish(&Control::staged, chunk + 1);
   return true;
 }
 
+bool SharedMemoryOperation::try_sum() {
+  if (chunks_.groups() == nullptr || summed_ == staged_ || !is_staged(summed_)) return false;
+  const std::uint64_t chunk = first_chunk_ + summed_;
+  chunks_.sum_group(summed_++, group_.staging_buffers(chunk), group_.pointers());
+  publish(&Control::summed, chunk + 1);
+  return true;
+}
+
 bool SharedMemoryOperation::try_reduce() {
-  if (!chunks_.needs_reduce() || reduced_ == staged_) return false;
+  const SummingGroups* const groups = chunks_.groups();
+  if (!chunks_.needs_reduce() || reduced_ == (groups != nullptr ? summed_ : staged_)) return false;
   const std::uint64_t chunk = first_chunk_ + reduced_;
-  if (!is_staged(reduced_)) return false;
+  const auto has_partial_sum = [&](Rank rank) { return groups->have_same_slice(rank, group_.rank()); };
+  const bool is_ready = groups == nullptr
+                            ? is_staged(reduced_)
+                            : chunks_.result_of(group_.rank(), reduced_).count == 0 ||
+                                  all_reached(&Control::summed, group_.summed, chunk + 1, has_partial_sum);
+  if (!is_ready) return false;
   chunks_.reduce(reduced_++, group_.staging_buffers(chunk), group_.pointers());
   if (chunks_.needs_gather()) {
     publish(&Control::reduced, chunk + 1);
@@ -230,9 +248,10 @@ bool SharedMemoryOperation::try_reduce() {
 bool SharedMemoryOperation::try_gather() {
   if (!chunks_.needs_gather()) return false;
   const std::uint64_t chunk = first_chunk_ + gathered_;
+  const auto has_result = [this](Rank rank) { return chunks_.result_of(rank, gathered_).count > 0; };
   const bool previous_step_is_done =
       chunks_.needs_reduce()
-          ? gathered_ < reduced_ && all_reached(&Control::reduced, group_.reduced, chunk + 1)
+          ? gathered_ < reduced_ && all_reached(&Control::reduced, group_.reduced, chunk + 1, has_result)
           : gathered_ < staged_ && is_staged(gathered_);
   if (!previous_step_is_done) return false;
   chunks_.gather(gathered_++, group_.staging_buffers(chunk));
@@ -322,7 +341,8 @@ void SharedMemoryOperation::find_addresses() {
 void SharedMemoryOperation::note_staged() {
   for (Rank r = 0; r < group_.ranks(); ++r) {
     std::uint64_t& known = group_.staged[static_cast<std::size_t>(r)];
-    if (is_source(r) && addresses_of(r).input == 0) known = std::max(known, first_chunk_ + 1);
+    if (is_source(r) && chunks_.reads_from(r, 0) && addresses_of(r).input == 0)
+      known = std::max(known, first_chunk_ + 1);
   }
 }
 
@@ -440,7 +460,8 @@ std::string SharedMemoryOperation::label() const {
 std::string SharedMemoryOperation::describe() const {
   if (waits_for_previous()) return fmt::format("{}: waits for the previous operation", label());
   return fmt::format("{}: waits for {} in shared memory; the last call of each rank:{}", label(),
-                     group_.name(waits_for_), group_.describe_calls(call_.program_call != nullptr));
+                     group_.name(waits_for_release() ? group_.first_absent(number_) : waits_for_),
+                     group_.describe_calls(call_.program_call != nullptr));
 }
 
 bool SharedMemoryOperation::speaks_for_waiting_ranks() const {
@@ -482,8 +503,9 @@ void SharedMemoryOperation::cancel(const std::string& reason) noexcept {
 
 void SharedMemoryOperation::sleep(Seconds timeout) {
   if (blocked_on_ == nullptr || waits_for_previous()) return Operation::sleep(timeout);
-  group_.sleep_for(waits_for_, timeout,
-                   [this] { return blocked_on_->load(std::memory_order_acquire) >= blocked_until_; });
+  Doorbell& doorbell =
+      waits_for_release() ? group_.tree()->release().doorbell : group_.of(waits_for_).status.doorbell;
+  doorbell.sleep(timeout, [this] { return blocked_on_->load(std::memory_order_acquire) >= blocked_until_; });
 }
 
 }  // namespace tutti::collectives::shm

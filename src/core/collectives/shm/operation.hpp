@@ -16,8 +16,8 @@ namespace tutti::collectives::shm {
 /// poll that counter with acquire loads. A group runs one operation at a time, in call order.
 ///
 /// **Arrival.** Each rank announces the operation in an ArrivalSlot, with a hash of its signature, and waits
-/// for all other announcements. The data then takes one of three paths. The choice depends only on the call
-/// and on the announcements, so all ranks make the same one.
+/// for all other announcements, of which an ArrivalTree tells it on a large node. The data then takes one of
+/// three paths. The choice depends only on the call and on the announcements, so all ranks make the same one.
 ///
 /// **In the slots.** A short contribution travels with the announcement, and each rank computes its own
 /// result. short_call.hpp does the same without an Operation.
@@ -39,6 +39,9 @@ namespace tutti::collectives::shm {
 ///
 /// The sum goes to the owner's output, and over the same slice in the *next* rank's staging buffer. That is
 /// safe, because only the owner reads the contribution that was there.
+///
+/// With SummingGroups, a further step precedes reduce. It waits for `staged` within the group, adds a slice
+/// over the group, and raises `summed`. Reduce then waits for `summed` of one rank in each group.
 ///
 /// Collectives that only copy skip reduce. Those in which a rank sums everything it needs by itself skip
 /// gather, and their reduce raises `consumed`. A rank waits only for the `staged` of those whose buffers it
@@ -122,6 +125,7 @@ class SharedMemoryOperation final : public Operation {
   bool advance_staging();
   // Each runs its step on the next chunk, and returns false if there is none or it must wait.
   bool try_stage();
+  bool try_sum();
   bool try_reduce();
   bool try_gather();
   void publish_consumed(std::uint64_t chunk);
@@ -129,13 +133,19 @@ class SharedMemoryOperation final : public Operation {
   /// Chunks of this operation that have passed their last step on this rank.
   std::uint64_t consumed() const { return chunks_.needs_gather() ? gathered_ : reduced_; }
 
-  /// Whether this counter is at least `value` on all other ranks. `seen` caches the values last read.
-  bool all_reached(PaddedCounter Control::*member, std::vector<std::uint64_t>& seen, std::uint64_t value);
+  /// Whether this counter is at least `value` on all other ranks for which `matters(rank)` is true. `seen`
+  /// caches the values last read.
+  template <class Predicate>
+  bool all_reached(PaddedCounter Control::*member, std::vector<std::uint64_t>& seen, std::uint64_t value,
+                   const Predicate& matters);
   /// Whether all ranks from which this one reads a chunk of this operation have staged it.
   bool is_staged(std::uint64_t chunk);
   /// Whether one counter is at least `wanted`. If not, remembers what the operation waits for.
   bool reached(Rank rank, const std::atomic<std::uint64_t>& value, std::uint64_t wanted);
   bool blocked(Rank rank, const std::atomic<std::uint64_t>& value, std::uint64_t wanted);
+
+  bool waits_for_release() const { return phase_ == Phase::arriving && group_.tree() != nullptr; }
+
   void publish(PaddedCounter Control::*member, std::uint64_t value);
   void finish();
   [[noreturn]] void mismatch(Rank rank);
@@ -167,7 +177,8 @@ class SharedMemoryOperation final : public Operation {
   const std::atomic<std::uint64_t>* blocked_on_ = nullptr;
   std::uint64_t blocked_until_ = 0;
   std::uint64_t first_chunk_ = 0;  ///< Group::chunks when the operation started
-  std::uint64_t staged_ = 0;  ///< chunks for which stage() was called; the next two count in the same way
+  std::uint64_t staged_ = 0;  ///< chunks for which stage() was called; the next three count in the same way
+  std::uint64_t summed_ = 0;
   std::uint64_t reduced_ = 0;
   std::uint64_t gathered_ = 0;
   BufferAddresses addresses_;

@@ -32,14 +32,19 @@ bool announce_and_await(Group& group, const transport::Signature& signature, std
   const std::uint64_t signature_hash = hash_of(signature);
   group.own().status.entered.store(number + 1, std::memory_order_release);
   group.announce(number, signature_hash);
-  const std::span<ArrivalSlot* const> slots = group.slots(number);
-  for (std::size_t r = 0; r < slots.size(); ++r) {
-    if (r == static_cast<std::size_t>(group.rank())) continue;
-    while (slots[r]->operation.load(std::memory_order_acquire) <= number) {
+  const auto awaits = [&](const std::atomic<std::uint64_t>& operation) {
+    while (operation.load(std::memory_order_acquire) <= number) {
       if (spins-- == 0) return false;
       base::pause_processor();
     }
-    if (slots[r]->signature != signature_hash) return false;
+    return true;
+  };
+  if (const ArrivalTree* const tree = group.tree())
+    return awaits(tree->release().operation) && tree->is_unanimous(signature_hash);
+  const std::span<ArrivalSlot* const> slots = group.slots(number);
+  for (std::size_t r = 0; r < slots.size(); ++r) {
+    if (r == static_cast<std::size_t>(group.rank())) continue;
+    if (!awaits(slots[r]->operation) || slots[r]->signature != signature_hash) return false;
   }
   return true;
 }

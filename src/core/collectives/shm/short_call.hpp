@@ -23,6 +23,11 @@ inline bool is_short_call(const Call& call, const Group& group, const SizeThresh
     const BlockStream stream(call, group.rank(), group.ranks(), thresholds.slot_bytes);
     return stream.is_announced(group.rank());
   }
+  const bool sums_all =
+      call.collective == schedule::Collective::allreduce || call.collective == schedule::Collective::reduce;
+  if (group.ranks() > few_ranks && sums_all &&
+      !thresholds.is_flat(call.count * call.element_bytes(), group.ranks(), false))
+    return false;
   const Rank blocks = schedule::properties_of(call.collective).input_by_rank ? group.ranks() - 1 : 1;
   return call.count * call.element_bytes() * static_cast<std::size_t>(blocks) <= limit;
 }

@@ -41,7 +41,7 @@ void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const
 }
 
 StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
-                                   const SizeThresholds& thresholds)
+                                   const SizeThresholds& thresholds, Rank summing_size)
     : call_(call),
       rank_(rank),
       ranks_(ranks),
@@ -71,11 +71,18 @@ StagedCollective::StagedCollective(const Call& call, Rank rank, Rank ranks, std:
   total_bytes_ = elements * element_bytes;
   if (schedule::properties_of(c).rooted && !sliced_)
     chunk_bytes_ = std::min(chunk_bytes_, thresholds.one_way_chunk(total_bytes_));
+  if (sliced_ && summing_size > 1) {
+    const std::size_t sum_bytes = size_of(simd::accumulator(call.type, call.op));
+    chunk_bytes_ =
+        element_bytes *
+        groups_.emplace(ranks, summing_size).chunk_elements(buffer_bytes, element_bytes, sum_bytes);
+  }
   chunking_ = Chunking(elements, element_bytes, chunk_bytes_);
   // A rank with an empty stream may still have to copy its own block.
   chunk_count_ = std::max<std::uint64_t>(chunking_.count(), stream_ ? 1 : 0);
-  fits_in_slot_ = c == Collective::alltoallv ? stream_->is_announced(rank)
-                                             : total_bytes_ <= thresholds.slot_bytes && chunk_count_ <= 1;
+  fits_in_slot_ = c == Collective::alltoallv
+                      ? stream_->is_announced(rank)
+                      : total_bytes_ <= thresholds.slot_bytes && chunk_count_ <= 1 && !sliced_;
 }
 
 bool StagedCollective::read_announcements(std::span<ArrivalSlot* const> slots) {
@@ -102,6 +109,7 @@ bool StagedCollective::writes(Rank rank) const {
 
 bool StagedCollective::reads_from(Rank rank, std::uint64_t chunk) const {
   if (!writes(rank)) return false;
+  if (groups_) return groups_->first_of(rank) == groups_->first_of(rank_);
   if (stream_) return common_part(staged_part(rank, chunk), stream_->range_in(rank)).count > 0;
   const bool only_root_reads =
       call_.collective == Collective::gather || (call_.collective == Collective::reduce && !sliced_);
@@ -143,7 +151,7 @@ void StagedCollective::stage(std::uint64_t chunk, std::byte* own_buffer) const {
       const Part p = part(chunk, call_.count);
       if (!sliced_) return copy_to_staging(own_buffer, p.first, p.count);
       // The other ranks do not read the slice that this rank reduces, so it is not copied.
-      const Part own = slice_of(p.count, rank_, ranks_);
+      const Part own = groups_ ? groups_->slice(rank_, p.count) : slice_of(p.count, rank_, ranks_);
       const std::size_t behind = own.first + own.count;
       copy_to_staging(own_buffer, p.first, own.first);
       copy_to_staging(own_buffer + behind * size_of(staged_type_), p.first + behind, p.count - behind);
@@ -183,10 +191,36 @@ std::span<const void*> StagedCollective::contributions(std::span<std::byte* cons
   return scratch;
 }
 
+/// Fills `scratch` with the addresses of the partial sums of all groups, `offset` elements into this rank's
+/// slice.
+std::span<const void*> StagedCollective::partial_sums(std::span<std::byte* const> staging_buffers,
+                                                      std::size_t offset,
+                                                      std::span<const void*> scratch) const {
+  const std::size_t start = chunk_bytes_ + offset * size_of(simd::accumulator(call_.type, call_.op));
+  std::size_t count = 0;
+  for (Rank r = rank_ % groups_->size(); r < ranks_; r += groups_->size())
+    scratch[count++] = staging_buffers[static_cast<std::size_t>(r)] + start;
+  return scratch.first(count);
+}
+
+void StagedCollective::sum_group(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
+                                 std::span<const void*> scratch) const {
+  const Part p = part(chunk, call_.count);
+  const Part s = groups_->slice(rank_, p.count);
+  if (s.count == 0) return;
+  const std::span<const void*> members = contributions(staging_buffers, s.first, p.first + s.first, scratch)
+                                             .subspan(static_cast<std::size_t>(groups_->first_of(rank_)),
+                                                      static_cast<std::size_t>(groups_->size()));
+  std::byte* const sums = staging_buffers[static_cast<std::size_t>(rank_)] + chunk_bytes_;
+  simd::reduce_many(call_.op, call_.type, {sums, simd::accumulator(call_.type, call_.op)}, members,
+                    call_.type, s.count);
+}
+
 // The result is stored in the buffer of a rank that needs it. The owner of the slice has just read a
 // contribution from these cache lines, unless it is the root. So it does not have to fetch them from another
-// core.
+// core. With groups, the owner of a piece uses the gap that its slice has left in its own buffer.
 std::byte* StagedCollective::result_buffer(Rank owner, std::span<std::byte* const> staging_buffers) const {
+  if (groups_) return staging_buffers[static_cast<std::size_t>(owner)];
   const Rank holder = call_.collective == Collective::reduce ? call_.root : (owner + 1) % ranks_;
   return staging_buffers[static_cast<std::size_t>(holder)];
 }
@@ -209,12 +243,17 @@ void StagedCollective::reduce(std::uint64_t chunk, std::span<std::byte* const> s
     return;
   }
   // Other ranks read the result from the staging buffer next, so it must stay in the cache.
-  const Part s = slice_of(p.count, rank_, ranks_);
+  const Part s = result_of(rank_, chunk);
+  if (s.count == 0) return;
   std::byte* const result = result_buffer(rank_, staging_buffers) + s.first * size;
-  const std::array<void*, 2> targets{result, wanted ? output + (p.first + s.first) * size : nullptr};
-  reduce_to(std::span(targets).first(wanted && !streams_ ? 2 : 1), call_,
-            contributions(staging_buffers, s.first, p.first + s.first, scratch), staged_type_, s.count,
-            false);
+  void* const own_output = wanted ? output + (p.first + s.first) * size : nullptr;
+  const std::span<const void*> sources =
+      groups_ ? partial_sums(staging_buffers, s.first - groups_->slice(rank_, p.count).first, scratch)
+              : contributions(staging_buffers, s.first, p.first + s.first, scratch);
+  simd::reduce_many(call_.op, call_.type, {result, call_.type}, sources,
+                    groups_ ? simd::accumulator(call_.type, call_.op) : call_.type, s.count,
+                    call_.divisor(static_cast<std::size_t>(ranks_)),
+                    std::span(&own_output, wanted && !streams_ ? 1 : 0));
   if (wanted && streams_) copy_to_output(output + (p.first + s.first) * size, result, s.count * size);
 }
 
@@ -261,7 +300,8 @@ void StagedCollective::gather(std::uint64_t chunk, std::span<std::byte* const> s
       // Each rank starts with its neighbour, so that not all read the same staging buffer at the same time.
       for (Rank i = 1; i < ranks_; ++i) {
         const Rank r = (rank_ + i) % ranks_;
-        const Part s = slice_of(p.count, r, ranks_);
+        const Part s = result_of(r, chunk);
+        if (s.count == 0) continue;
         copy_to_output(output + (p.first + s.first) * size,
                        result_buffer(r, staging_buffers) + s.first * size, s.count * size);
       }

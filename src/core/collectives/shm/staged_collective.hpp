@@ -8,6 +8,7 @@
 #include "collectives/call.hpp"
 #include "collectives/shm/block_stream.hpp"
 #include "collectives/shm/chunking.hpp"
+#include "collectives/shm/summing_groups.hpp"
 #include "collectives/thresholds.hpp"
 
 namespace tutti::collectives::shm {
@@ -18,17 +19,18 @@ void reduce_to(std::span<void* const> outputs, const Call& call, std::span<const
                DType contribution_type, std::size_t count, bool streams);
 
 /// The copies and reductions of a collective that uses staging buffers in shared memory. The data is
-/// processed in chunks that fit into a staging buffer. For each chunk, a rank calls up to three functions.
+/// processed in chunks that fit into a staging buffer. For each chunk, a rank calls up to four functions.
 /// Between them, the caller waits until all ranks are ready:
 ///
 /// - stage() copies the rank's contribution to its staging buffer.
+/// - sum_group() adds a slice over the group of the rank, if there are SummingGroups.
 /// - reduce() reduces the contributions of all ranks: the whole chunk, or only the slice of this rank.
 /// - gather() copies what is missing in the output from the staging buffers.
 class StagedCollective {
  public:
-  /// `call` must outlive the object.
+  /// `call` must outlive the object. `summing_size` is that of the SummingGroups, or 1 for none.
   StagedCollective(const Call& call, Rank rank, Rank ranks, std::size_t buffer_bytes,
-                   const SizeThresholds& thresholds);
+                   const SizeThresholds& thresholds, Rank summing_size = 1);
 
   /// The number of chunks. 0 if there are no elements.
   std::uint64_t count() const { return chunk_count_; }
@@ -44,6 +46,15 @@ class StagedCollective {
   bool writes() const { return writes(rank_); }
 
   bool reads_from(Rank rank, std::uint64_t chunk) const;
+
+  /// Null unless this call adds in groups.
+  const SummingGroups* groups() const { return groups_ ? &*groups_ : nullptr; }
+
+  /// The range of a chunk of an allreduce or a reduce whose final result a rank computes for the others.
+  Part result_of(Rank rank, std::uint64_t chunk) const {
+    const std::size_t elements = part(chunk, call_.count).count;
+    return groups_ ? groups_->piece(rank, chunk, elements) : slice_of(elements, rank, ranks_);
+  }
 
   /// The blocks of an alltoall, an alltoallv or a scatter.
   const BlockStream& stream() const { return *stream_; }
@@ -64,6 +75,8 @@ class StagedCollective {
   // `staging_buffers` are the staging buffers of all ranks in rank order. `scratch` must have room for one
   // pointer for each rank.
   void stage(std::uint64_t chunk, std::byte* own_buffer) const;
+  void sum_group(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
+                 std::span<const void*> scratch) const;
   void reduce(std::uint64_t chunk, std::span<std::byte* const> staging_buffers,
               std::span<const void*> scratch) const;
   void gather(std::uint64_t chunk, std::span<std::byte* const> staging_buffers) const;
@@ -89,6 +102,8 @@ class StagedCollective {
   void copy_to_staging(std::byte* buffer, std::size_t first, std::size_t count) const;
   std::span<const void*> contributions(std::span<std::byte* const> staging_buffers, std::size_t buffer_offset,
                                        std::size_t input_offset, std::span<const void*> scratch) const;
+  std::span<const void*> partial_sums(std::span<std::byte* const> staging_buffers, std::size_t offset,
+                                      std::span<const void*> scratch) const;
   void copy_to_output(std::byte* to, const std::byte* from, std::size_t bytes) const;
 
   const Call& call_;
@@ -103,7 +118,8 @@ class StagedCollective {
   bool fits_in_slot_ = false;
   bool skips_own_block_ = false;  ///< whether a reduce_scatter leaves no gap for the block that is not staged
   std::optional<BlockStream> stream_;
-  std::size_t chunk_bytes_;
+  std::optional<SummingGroups> groups_;
+  std::size_t chunk_bytes_;  ///< the partial sums of a group follow them in a staging buffer
   /// Divides the bytes of the stream if there is one, and otherwise the elements of the longest block.
   Chunking chunking_;
   std::uint64_t chunk_count_ = 0;

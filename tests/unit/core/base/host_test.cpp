@@ -29,6 +29,8 @@ class Machine {
     write(folder + "/memory.events", "low 0\noom 4\noom_kill 3\n");
   }
 
+  std::int32_t cache_of(std::uint64_t processors) const { return shared_cache({processors}, root_.path()); }
+
   Memory memory() const { return find_memory(root_.path()); }
 
   std::string path(const std::string& folder) const { return root_.path() + folder; }
@@ -103,4 +105,16 @@ TEST_CASE("numbers of bytes are formatted for people") {
   CHECK(text_of_bytes(1000) == "1000 bytes");
   CHECK(text_of_bytes(1536) == "1.5 KiB");
   CHECK(text_of_bytes(3.3e12) == "3.0 TiB");
+}
+
+TEST_CASE("processors have a shared cache only if Linux reports the same one for all of them") {
+  const Machine machine;
+  for (int cpu = 0; cpu < 8; ++cpu)
+    machine.write("/sys/devices/system/cpu/cpu" + std::to_string(cpu) + "/cache/index3/shared_cpu_list",
+                  cpu % 4 < 2 ? "0-1,4-5\n" : "2-3,6-7\n");
+  CHECK(machine.cache_of(0b0011'0001) == 0);
+  CHECK(machine.cache_of(0b1000'1000) == 2);
+  CHECK(machine.cache_of(0b0000'0110) == -1);
+  CHECK(machine.cache_of(0b1'0000'0001) == -1);
+  CHECK(machine.cache_of(0) == -1);
 }

@@ -202,6 +202,48 @@ TEST_CASE("assigning a new receive into the same buffer to a handle loses no mes
   }
 }
 
+TEST_CASE(
+    "released receives give their messages back, whichever later receives have overlapped their buffers") {
+  constexpr std::size_t count = 100;
+  const std::size_t shift = GENERATE(0U, 1U, 99U, 150U);
+  const bool blocks = GENERATE(false, true);
+  run_with_inboxes(2, [&](Communicator& group) {
+    std::vector<int> memory(5 * count);
+    const auto buffer = [&](std::size_t first) { return std::span(memory).subspan(first, count); };
+    std::vector<Work> older;
+    for (std::size_t i = 0; i < 3 && group.rank() == 1; ++i)
+      older.push_back(group.receive_async(buffer(i * count), 0));
+    group.barrier();
+    for (int number = 0; number < 6 && group.rank() == 0; ++number)
+      group.send(numbers(count, 1000 * number), 1);
+    group.barrier();
+    if (group.rank() == 0) return;
+    for (std::size_t i = 0; i < 3; ++i) {
+      const std::span<int> later = buffer(i * count + shift);
+      blocks ? group.receive(later, 0) : group.receive_async(later, 0).wait();
+      base::require(std::ranges::equal(later, numbers(count, 1000 * static_cast<int>(3 + i))),
+                    "a later receive is wrong");
+    }
+    older.clear();
+    for (int number = 0; number < 3; ++number) receive_numbers(group, count, 1000 * number, 0);
+  });
+}
+
+TEST_CASE("a buffer of several receives has the message of the one that was awaited last") {
+  run_with_inboxes(2, [](Communicator& group) {
+    std::vector<int> data(long_count);
+    std::vector<Work> receives;
+    for (int i = 0; i < 3 && group.rank() == 1; ++i) receives.push_back(group.receive_async(data, 0));
+    for (int number = 0; number < 3 && group.rank() == 0; ++number)
+      group.send(numbers(long_count, number), 1);
+    group.barrier();
+    for (std::size_t i = 0; i < receives.size(); ++i) {
+      receives[i].wait();
+      base::require(data == numbers(long_count, static_cast<int>(i)), "receive {} has another message", i);
+    }
+  });
+}
+
 TEST_CASE("a thread may wait for a receive while its communicator is destroyed") {
   run_with_inboxes(2, [](Communicator& world) {
     std::optional<Communicator> group = world.split(0);

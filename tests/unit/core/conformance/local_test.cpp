@@ -3,6 +3,7 @@
 
 #include <mutex>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "base/error.hpp"
@@ -102,6 +103,32 @@ TEST_CASE("shared-memory collectives give the bits of the reference, for all buf
     run += cases.size();
   }
   fmt::print("differential test in shared memory: {} random cases run\n", run);
+}
+
+TEST_CASE("random calls on a node with many ranks give the bits of the reference, whatever its caches",
+          "[real-time]") {
+  // The number of ranks, and of those that share a cache. Group counts that are no power of two are folded.
+  const std::vector<std::pair<Rank, Rank>> nodes{{12, 4}, {10, 2},  {9, 3},  {24, 8}, {32, 32},
+                                                 {20, 4}, {28, 14}, {96, 8}, {128, 8}};
+  for (std::size_t n = 0; n < amount(std::size_t{4}, nodes.size()); ++n) {
+    const auto [ranks, per_cache] = nodes[n];
+    LocalOptions options{.shared_memory = true,
+                         .thresholds = all_thresholds()[n % all_thresholds().size()],
+                         .background_thread = n == 1};
+    options.core.timeout = Seconds(600);
+    options.core.shm_chunk_bytes = n % 2 == 0 ? 4096 : 16384;
+    for (Rank rank = 0; rank < ranks; ++rank) options.caches.push_back(rank / per_cache);
+    std::vector<Case> cases;
+    for (std::uint64_t seed = 1000 * n; cases.size() < (ranks > 32 ? 12 : amount(25U, 200U)); ++seed) {
+      const Case test = random_node_case(seed, ranks);
+      const bool adds_in_groups = test.collective == schedule::Collective::allreduce ||
+                                  test.collective == schedule::Collective::reduce;
+      if (adds_in_groups || (seed % 8 == 0 && ranks <= 32)) cases.push_back(test);
+    }
+    const auto problems = problems_of(ranks, options, cases);
+    INFO(fmt::format("{} ranks: {}", ranks, fmt::join(problems, "\n")));
+    CHECK(problems.empty());
+  }
 }
 
 TEST_CASE("random calls give the bits of the reference", "[real-time]") {

@@ -22,11 +22,19 @@ using namespace tutti;
 using namespace tutti::transport;
 
 TEST_CASE("processes share memory that is zeroed and has no name in the file system", "[real-time]") {
+  // A rank that gets a wrong process ID is in the same position as one in another PID namespace.
+  const Rank first_without_proc = GENERATE(1, 3, 4);
   bool own = false;
   const int failed = run_node(
       4,
-      [](const LocalRank& place) {
-        const auto memory = make_process_memory_factory(0)->allocate(place, 8192, 0);
+      [&](const LocalRank& place) {
+        LocalRank misled = place;
+        misled.gather = [&](const SetupRecord& mine) {
+          std::vector<SetupRecord> all = place.gather(mine);
+          if (all[0][0] == '+' && place.rank >= first_without_proc) std::strchr(all[0].data(), ' ')[1] = '-';
+          return all;
+        };
+        const auto memory = make_process_memory_factory(0)->allocate(misled, 8192, 0);
         auto* const words = reinterpret_cast<volatile std::uint64_t*>(memory->data());
         bool good = memory->bytes() == 4 * 8192;
         for (std::size_t i = 0; i < memory->bytes() / 8; ++i) good = good && words[i] == 0;
@@ -79,7 +87,7 @@ TEST_CASE("a peer that claims to be rank 0 of the node gets no other file or mem
     int gathers = 0;
     const LocalRank place{.rank = 1, .ranks = 2, .gather = [&](const SetupRecord& own) {
                             SetupRecord of_peer{};
-                            if (++gathers == 2) offer.copy(of_peer.data(), of_peer.size() - 1);
+                            if (++gathers == 1) ("+" + offer).copy(of_peer.data(), of_peer.size() - 1);
                             return std::vector{of_peer, own};
                           }};
     CHECK_THROWS_WITH(make_process_memory_factory(0)->allocate(place, part_bytes, 0),
