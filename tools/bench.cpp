@@ -114,11 +114,10 @@ void set_memory(bench::Options& options, const BenchArguments& arguments, std::v
 /// Completes the options, as far as that needs no session. Returns notes on those that have no effect.
 std::vector<std::string> read_arguments(bench::Options& options, const BenchArguments& arguments) {
   std::vector<std::string> notes = arguments.nccl_only.check(arguments.device == "cuda");
-  options.collective = schedule::parse_collective(arguments.collective);
+  options.operation = bench::Operation::named(arguments.collective);
   if (!arguments.program.empty()) {
-    const schedule::Collective named =
-        std::exchange(options.collective, collective_of_program(arguments.program));
-    base::require(!arguments.has("--collective") || named == options.collective,
+    const bench::Operation named = std::exchange(options.operation, operation_of_program(arguments.program));
+    base::require(!arguments.has("--collective") || named == options.operation,
                   "--collective {} contradicts {}; leave out one of them", arguments.collective,
                   arguments.program);
   }
@@ -182,7 +181,7 @@ std::vector<bench::Options> combinations(const bench::Options& options, const Be
       }
     }
   };
-  const schedule::CollectiveProperties& collective = schedule::properties_of(options.collective);
+  const schedule::CollectiveProperties& collective = options.operation.properties();
   if (arguments.type == "all") vary(&bench::Options::type, dtype_count);
   // As in nccl-tests, these are the reductions that every type has.
   if (arguments.op == "all" && collective.reduces)
@@ -363,7 +362,7 @@ std::vector<Option> options_of_nccl_tests(bench::Options& o, BenchArguments& a) 
        "Set the element type: f32, f64, f16, bf16, i8, u8, i32, u32, i64, u64, an nccl-tests name such as "
        "float or half, or all to measure each type"},
       {"-r,--root", &a.root, "RANK",
-       "Set the root rank of broadcast and reduce, or all to measure each root"},
+       "Set the root rank of broadcast, reduce, gather and scatter, or all to measure each root"},
       {"-c,--check", &a.check, "N",
        "Check the last N results of each size for wrong elements; 0 turns the check off"},
       {"-a,--average", &a.over_ranks, "0..3",
@@ -393,7 +392,7 @@ Subcommand describe_bench() {
   a->given = command.given;
   command.options.insert(
       command.options.end(),
-      {{"--collective", &a->collective, "NAME", "Measure this collective: " + schedule::collective_names()},
+      {{"--collective", &a->collective, "NAME", "Measure this operation: " + bench::Operation::names()},
        {"--algorithm", &o->algorithm, "NAME",
         "Force this algorithm, such as ring, tree or shm (shared memory). For GPU buffers, the choices are "
         "nccl, mpi and host"},

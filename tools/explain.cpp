@@ -115,7 +115,7 @@ void refuse_unused(const Subcommand& explain, const ExplainArguments& options) {
 /// Explains a call on the ranks that mpirun has started.
 int run_call(const ExplainArguments& options) {
   const std::uint64_t bytes = base::parse_bytes(options.bytes, "--bytes");
-  bench::Options call{.collective = schedule::parse_collective(options.collective),
+  bench::Options call{.operation = {schedule::parse_collective(options.collective)},
                       .begin = bytes,
                       .type = dtype_from(options.type),
                       .op = op_from(options.op),

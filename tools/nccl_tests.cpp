@@ -10,7 +10,6 @@
 
 #include "base/error.hpp"
 #include "base/options.hpp"
-#include "bench/report.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -98,17 +97,16 @@ std::vector<std::string> NcclOnlyOptions::check(bool on_gpu) const {
   return notes;
 }
 
-schedule::Collective collective_of_program(const std::string& path) {
+bench::Operation operation_of_program(const std::string& path) {
   const std::string name = std::filesystem::path(path).filename().string();
   std::vector<std::string> known;
-  for (const schedule::Collective collective : schedule::backend_collectives) {
-    const std::string program = bench::program_of(collective);
-    if (name.starts_with(program)) return collective;  // packages append "_mpi"
+  for (const bench::Operation& operation : bench::Operation::all()) {
+    const std::string program = operation.program();
+    if (name.starts_with(program)) return operation;  // packages append "_mpi"
     known.push_back(program);
   }
-  base::fail<InvalidArgument>(
-      "unexpected argument '{}'; expected an option, or one of these programs of nccl-tests: {}", path,
-      fmt::join(known, ", "));
+  base::fail<InvalidArgument>("unexpected argument '{}'; expected an option, or one of these programs: {}",
+                              path, fmt::join(known, ", "));
 }
 
 }  // namespace tutti::tools

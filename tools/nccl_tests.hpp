@@ -4,7 +4,7 @@
 #include <string>
 #include <vector>
 
-#include "schedule/schedule.hpp"
+#include "bench/operation.hpp"
 #include "tools/command_line.hpp"
 
 namespace tutti::tools {
@@ -26,8 +26,8 @@ class NcclOnlyOptions {
   std::vector<std::uint64_t> values_;
 };
 
-/// Returns the collective that a program of nccl-tests measures, such as "./build/all_reduce_perf". Throws
-/// InvalidArgument if `tutti bench` has no such collective.
-schedule::Collective collective_of_program(const std::string& path);
+/// Returns the operation that a program of nccl-tests measures, such as "./build/all_reduce_perf". Throws
+/// InvalidArgument if `tutti bench` has no such operation.
+bench::Operation operation_of_program(const std::string& path);
 
 }  // namespace tutti::tools

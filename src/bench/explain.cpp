@@ -70,7 +70,7 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
   CommunicatorState& state = collectives::state_of(world);
   const auto bytes = static_cast<double>(options.begin);
   if (state.shm_group() != nullptr) {
-    if (options.collective != Collective::allreduce)
+    if (options.operation.collective != Collective::allreduce)
       return {0, "unknown for this collective in shared memory"};
     return {MemoryLimit(world, clock, options.begin).seconds(options.begin, 15),
             "memory-bound: the measured time to copy the data between the ranks"};
@@ -78,7 +78,7 @@ PhysicalLimit limit_of(Communicator& world, const base::Clock& clock, const Opti
   if (state.topology().nodes() == 1) return {0, "unknown for one node without shared memory"};
   const LinkRate rate = link_rate(world, options.wire_bytes_per_second);
   if (rate.seconds_per_byte == 0) return {0, "unknown without the network bandwidth; set --link-rate"};
-  const double on_link = min_link_bytes(options.collective, state.topology(), bytes);
+  const double on_link = min_link_bytes(options.operation, options.root, state.topology(), bytes);
   return {
       on_link * rate.seconds_per_byte,
       fmt::format("network-bound: {:.3g} times the message passes through the link of each of {} {}, at {}",
@@ -95,8 +95,8 @@ std::string describe_order(Order order, bool levels_are_canonical) {
 
 std::string explain_call(Communicator& world, const base::Clock& clock, Options options) {
   CommunicatorState& state = collectives::state_of(world);
-  const std::size_t blocks =
-      schedule::is_by_rank(options.collective) ? static_cast<std::size_t>(world.size()) : 1;
+  if (!options.operation.collective) base::fail<InvalidArgument>("only a collective can be explained");
+  const std::size_t blocks = options.operation.is_by_rank() ? static_cast<std::size_t>(world.size()) : 1;
   const std::size_t smallest = blocks * size_of(options.type);
   base::require(options.begin >= smallest, "--bytes {} is less than one {}{}: expected at least {}",
                 options.begin, name_of(options.type), blocks > 1 ? " for each rank" : "", smallest);
@@ -104,7 +104,7 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
   options.end = options.begin;
   options.in_place = false;
   const std::size_t elements = options.begin / size_of(options.type);
-  Call call = state.prepare({.collective = options.collective,
+  Call call = state.prepare({.collective = *options.operation.collective,
                              .count = elements / blocks,
                              .type = options.type,
                              .op = options.op,
@@ -119,8 +119,8 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
   const double predicted = selected.backend->predict(call).count();
   const double median = row.out_of_place.spread.median;
   std::string text = fmt::format(
-      "{} {}of {} {} ({} bytes) on {} ranks, in {}\n", schedule::name_of(options.collective),
-      schedule::is_reduction(options.collective) ? fmt::format("{} ", name_of(options.op)) : "", elements,
+      "{} {}of {} {} ({} bytes) on {} ranks, in {}\n", options.operation.name(),
+      options.operation.properties().reduces ? fmt::format("{} ", name_of(options.op)) : "", elements,
       name_of(options.type), options.begin, world.size(),
       describe_order(call.order, state.topology().canonical &&
                                      !state.topology().group_rounding(call.type, call.op, call.order)));

@@ -87,16 +87,22 @@ LinkRate link_rate(Communicator& world, double bytes_per_second) {
   return {};
 }
 
-double min_link_bytes(schedule::Collective collective, const collectives::Topology& topology, double bytes) {
+double min_link_bytes(Operation operation, Rank root, const collectives::Topology& topology, double bytes) {
   if (topology.nodes() == 1) return 0;
-  if (!schedule::is_by_rank(collective)) return bus_factor(collective, topology.top_groups()) * bytes;
+  if (!operation.is_by_rank()) return operation.bus_factor(topology.top_groups()) * bytes;
+  const schedule::CollectiveProperties& properties = operation.properties();
+  if (properties.rooted) {
+    // The root's group exchanges a block with each rank outside of it.
+    const double inside = topology.top_group_sizes[static_cast<std::size_t>(topology.top_group_of(root))];
+    return (topology.ranks() - inside) * bytes / topology.ranks();
+  }
   // A top-level group needs the blocks of all other ranks. In an alltoall, each of its ranks needs different
   // ones.
   const double block = bytes / topology.ranks();
   double blocks = 0;
   for (const double size : topology.top_group_sizes)
-    blocks = std::max(blocks,
-                      (topology.ranks() - size) * (collective == schedule::Collective::alltoall ? size : 1));
+    blocks = std::max(blocks, (topology.ranks() - size) *
+                                  (properties.input_by_rank && properties.output_by_rank ? size : 1));
   return blocks * block;
 }
 

@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "base/clock.hpp"
+#include "bench/operation.hpp"
 #include "collectives/topology.hpp"
-#include "schedule/schedule.hpp"
 #include "tutti/communicator.hpp"
 
 namespace tutti::bench {
@@ -54,7 +54,7 @@ LinkRate link_rate(Communicator& world, double bytes_per_second);
 
 /// Returns the lower bound on the bytes that the busiest inter-site link, or else inter-node link, carries in
 /// one direction, for a message of `bytes` bytes as in Options::begin. It is 0 on one node.
-double min_link_bytes(schedule::Collective collective, const collectives::Topology& topology, double bytes);
+double min_link_bytes(Operation operation, Rank root, const collectives::Topology& topology, double bytes);
 
 /// Collective. Returns the payload that the busiest of the slowest links has carried in one direction during
 /// `action`, as the transports of `world` count it. It is 0 on one node.

@@ -65,18 +65,20 @@ class BenchBuffer {
 
 /// Element counts. As in nccl-tests, the message size is the larger of input and output.
 struct Shape {
-  std::size_t count = 0;  ///< elements as the collective counts them
-  std::size_t in = 0;     ///< elements of the input
-  std::size_t out = 0;    ///< elements of the output
+  std::size_t count = 0;            ///< elements as the collective counts them
+  std::size_t in = 0;               ///< elements of the input
+  std::size_t out = 0;              ///< elements of the output
+  std::vector<std::size_t> counts;  ///< `count` for each rank
 };
 
 Shape shape_of(const Options& options, std::uint64_t bytes, Rank ranks) {
   const auto p = static_cast<std::size_t>(ranks);
-  const schedule::CollectiveProperties& properties = schedule::properties_of(options.collective);
-  const std::size_t blocks = schedule::is_by_rank(options.collective) ? p : 1;
+  const schedule::CollectiveProperties& properties = options.operation.properties();
+  const std::size_t blocks = options.operation.is_by_rank() ? p : 1;
   // Each rank needs at least one element, since empty calls return at once.
   const std::size_t count = std::max<std::size_t>(bytes / size_of(options.type), blocks) / blocks;
-  return {count, properties.input_by_rank ? count * p : count, properties.output_by_rank ? count * p : count};
+  return {count, properties.input_by_rank ? count * p : count, properties.output_by_rank ? count * p : count,
+          std::vector(p, count)};
 }
 
 std::size_t iterations_for(const Options& options, std::uint64_t bytes) {
@@ -259,20 +261,20 @@ class Bench {
     const std::size_t bytes = shape_.in * size_of(options_.type);
     if (is_mpi(use_library)) return mpi_input_.first(bytes);
     if (!in_place) return input_.first(bytes);
-    // The input of an allgather in place is this rank's block of the output. For a reduce-scatter it is the
-    // other way round.
-    const std::size_t offset =
-        options_.collective == Collective::allgather ? bytes * static_cast<std::size_t>(world_.rank()) : 0;
-    return {output_.data() + offset, bytes};
+    return in_place_buffer(shape_.in);
   }
 
   std::span<std::byte> output(bool use_library, bool in_place) const {
     const std::size_t bytes = shape_.out * size_of(options_.type);
     if (is_mpi(use_library)) return mpi_output_.first(bytes);
-    const std::size_t offset = in_place && options_.collective == Collective::reduce_scatter
-                                   ? bytes * static_cast<std::size_t>(world_.rank())
-                                   : 0;
-    return {output_.data() + offset, bytes};
+    return in_place ? in_place_buffer(shape_.out) : output_.first(bytes);
+  }
+
+  /// In place, the smaller one of input and output is this rank's block of the larger one.
+  std::span<std::byte> in_place_buffer(std::size_t count) const {
+    const std::size_t bytes = count * size_of(options_.type);
+    const std::size_t block = bytes < message_bytes() ? static_cast<std::size_t>(world_.rank()) : 0;
+    return {output_.data() + block * bytes, bytes};
   }
 
   std::size_t calls_in_sample() const { return options_.mode == Mode::batch ? batch_calls : 1; }
@@ -281,7 +283,7 @@ class Bench {
   Interval sample(bool use_library, bool in_place, std::uint64_t iteration) {
     const auto in = input(use_library, in_place);
     const auto out = output(use_library, in_place);
-    const bool broadcasts = options_.collective == Collective::broadcast;
+    const bool broadcasts = options_.operation.collective == Collective::broadcast;
     pattern_.fill(broadcasts ? out : in, world_.rank(), iteration);
     if (options_.check && !broadcasts) invalidate(out, in);
     copy_to_device(use_library, in_place, in, out);
@@ -312,7 +314,13 @@ class Bench {
   }
 
   void call_tutti(bool in_place, std::byte* in, std::byte* out) {
-    call(in_place ? output_.call_address(in) : input_.call_address(in), output_.call_address(out));
+    call(world_, options_.operation,
+         {.in = {(in_place ? output_ : input_).call_address(in), shape_.in, options_.type},
+          .out = {output_.call_address(out), shape_.out, options_.type},
+          .counts = shape_.counts,
+          .op = options_.op,
+          .root = options_.root},
+         call_);
   }
 
   /// Corrupts the output, so that a stale result cannot pass the check.
@@ -324,30 +332,21 @@ class Bench {
     }
   }
 
-  void call(const void* in, void* out) {
-    const auto& o = options_;
-    const schedule::CollectiveProperties& properties = schedule::properties_of(o.collective);
-    collectives::CommunicatorState& state = collectives::state_of(world_);
-    state.run(state.prepare({.collective = o.collective,
-                             .input = o.collective == Collective::broadcast ? out : in,
-                             .output = out,
-                             .count = shape_.count,
-                             .type = o.type,
-                             .op = properties.reduces ? o.op : Op::sum,
-                             .root = properties.rooted ? o.root : 0},
-                            call_));
-  }
-
   void call_library(std::byte* in, std::byte* out) {
     const auto& o = options_;
-    transport::MpiCall call{.collective = o.collective,
+    if (!o.operation.collective) {
+      mpi_->send_and_receive({.in = in, .out = out, .count = shape_.count, .type = o.type}, next_rank(world_),
+                             previous_rank(world_));
+      return;
+    }
+    transport::MpiCall call{.collective = *o.operation.collective,
                             .in = o.nccl ? input_.call_address(in) : in,
                             .out = o.nccl ? output_.call_address(out) : out,
                             .count = shape_.count,
                             .type = o.type,
                             .op = o.op,
                             .root = o.root};
-    if (o.collective == Collective::broadcast) call.in = nullptr;
+    if (call.collective == Collective::broadcast) call.in = nullptr;
     o.nccl ? o.nccl(call) : mpi_->run(call);
   }
 
@@ -363,12 +362,15 @@ class Bench {
   std::size_t count_wrong(bool use_library, bool in_place, std::uint64_t iteration) const {
     if (!checks(use_library, in_place)) return 0;
     const auto out = output(use_library, in_place);
-    const schedule::CollectiveProperties& properties = schedule::properties_of(options_.collective);
+    const schedule::CollectiveProperties& properties = options_.operation.properties();
     const std::size_t first =
         properties.input_by_rank ? shape_.count * static_cast<std::size_t>(world_.rank()) : 0;
-    if (properties.reduces && properties.rooted && world_.rank() != options_.root) return 0;
+    const bool is_only_on_root = properties.rooted && (properties.reduces || properties.output_by_rank);
+    if (is_only_on_root && world_.rank() != options_.root) return 0;
     if (properties.reduces) return pattern_.wrong_part(out, iteration, first);
-    if (properties.rooted) return pattern_.wrong_copy(out, options_.root, iteration);
+    if (!properties.output_by_rank)
+      return pattern_.wrong_copy(out, properties.rooted ? options_.root : previous_rank(world_), iteration,
+                                 first);
     std::size_t wrong = 0;
     const std::size_t block = shape_.count * size_of(options_.type);
     for (Rank r = 0; r < world_.size(); ++r)
@@ -385,12 +387,12 @@ class Bench {
     world_.allreduce(all_wrong, Op::sum);
     Timing timing{.spread = spread_of(std::move(samples)), .wrong_elements = all_wrong, .checked = checked};
     timing.algbw = static_cast<double>(row.bytes) / timing.spread.median;
-    timing.busbw = timing.algbw * bus_factor(options_.collective, world_.size());
+    timing.busbw = timing.algbw * options_.operation.bus_factor(world_.size());
     return timing;
   }
 
   double fewest_link_bytes(std::uint64_t bytes) const {
-    return min_link_bytes(options_.collective, collectives::state_of(world_).topology(),
+    return min_link_bytes(options_.operation, options_.root, collectives::state_of(world_).topology(),
                           static_cast<double>(bytes));
   }
 
@@ -428,9 +430,8 @@ void check_limit(Communicator& world, const Options& options) {
         "example with --link-rate 1gbit");
     return;
   }
-  base::require(options.collective == Collective::allreduce,
-                "--limit in shared memory supports only allreduce, not {}",
-                schedule::name_of(options.collective));
+  base::require(options.operation.collective == Collective::allreduce,
+                "--limit in shared memory supports only allreduce, not {}", options.operation.name());
 }
 
 void check_options(Communicator& world, const transport::MpiCollectives* mpi, const Options& options) {
@@ -441,6 +442,9 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
                 options.factor);
   base::require(!options.device_memory || options.host_memory == HostMemory::private_memory,
                 "--buffer symmetric is host memory and cannot be combined with --device");
+  base::require(options.operation.has_backend() || (!options.device_memory && options.algorithm.empty()),
+                "{} takes buffers in host memory and has one algorithm; leave out --device and --algorithm",
+                options.operation.name());
   if (options.limit) check_limit(world, options);
   base::require(options.wire_bytes_per_second == 0 || world.node_count() > 1,
                 "--link-rate has no effect, since this job does not use a network; omit the option");
@@ -449,6 +453,9 @@ void check_options(Communicator& world, const transport::MpiCollectives* mpi, co
                 "--compare cannot be used with --emulate-link or TUTTI_EMULATE_LINK: the calls of the other "
                 "library do not use that link");
   if (options.nccl) {
+    base::require(std::ranges::count(schedule::backend_collectives, options.operation.collective) > 0,
+                  "--compare: NCCL has no {}; choose another --collective or omit --compare",
+                  options.operation.name());
     base::require(options.op <= Op::product,
                   "--compare: NCCL has no {}; choose another --op or omit --compare", name_of(options.op));
     return;
@@ -476,9 +483,7 @@ bool has_room(Communicator& world, BufferMemory& memory, std::size_t bytes) {
 }
 
 bool Options::measures_in_place() const {
-  // A broadcast has only one buffer, and an alltoall needs two, so neither has an in-place variant to
-  // measure.
-  return in_place && !compares() && collective != Collective::broadcast && collective != Collective::alltoall;
+  return in_place && !compares() && operation.has_in_place_form();
 }
 
 CallOptions Options::call_options() const {
@@ -486,12 +491,6 @@ CallOptions Options::call_options() const {
   if (device_memory) call.stream = device_memory->stream();
   if (!order.empty()) call.order = order_from(order);
   return call;
-}
-
-double bus_factor(Collective collective, Rank ranks) {
-  const auto p = static_cast<double>(ranks);
-  if (schedule::properties_of(collective).rooted) return 1;
-  return (schedule::is_by_rank(collective) ? 1 : 2) * (p - 1) / p;
 }
 
 std::vector<Row> measure(Communicator& world, transport::MpiCollectives* mpi, const base::Clock& clock,

@@ -11,7 +11,7 @@
 
 #include "base/clock.hpp"
 #include "base/non_copyable.hpp"
-#include "schedule/schedule.hpp"
+#include "bench/operation.hpp"
 #include "transport/mpi/mpi_collectives.hpp"
 #include "tutti/communicator.hpp"
 
@@ -54,7 +54,7 @@ bool has_room(Communicator& world, BufferMemory& memory, std::size_t bytes);
 
 /// The options of `tutti bench`: what to measure.
 struct Options {
-  schedule::Collective collective = schedule::Collective::allreduce;
+  Operation operation = {};
   /// Smallest message in bytes. As in nccl-tests, this is the size of the larger one of input and output.
   std::uint64_t begin = 4;
   std::uint64_t end = 64 << 20;  ///< largest message in bytes
@@ -91,8 +91,8 @@ struct Options {
 
   bool compares() const { return compare_mpi || nccl; }
 
-  /// Returns whether the in-place variant of the collective is timed too. It is skipped for broadcast and
-  /// alltoall, and when comparing with another library.
+  /// Returns whether the in-place variant of the collective is timed too. It is skipped when comparing
+  /// with another library.
   bool measures_in_place() const;
   /// Returns the options of each call. They refer to this object.
   CallOptions call_options() const;
@@ -147,7 +147,7 @@ double geometric_mean(std::span<const double> values);
 struct Timing {
   Spread spread;
   double algbw = 0;                ///< message bytes per second
-  double busbw = 0;                ///< algbw times bus_factor()
+  double busbw = 0;                ///< algbw times Operation::bus_factor()
   std::size_t wrong_elements = 0;  ///< wrong elements in the verified results, over all ranks
   bool checked = true;             ///< false if results were not verified
 };
@@ -173,10 +173,6 @@ struct Row {
   std::uint64_t link_bytes = 0;
   std::uint64_t min_link_bytes = 0;
 };
-
-/// Returns the factor by which nccl-tests (doc/PERFORMANCE.md) converts algbw to busbw. It counts the bytes
-/// that each rank must transfer per byte of the message, whether they cross the network or stay in a node.
-double bus_factor(schedule::Collective collective, Rank ranks);
 
 /// Collective. Measures all sizes and returns their results. `on_row` is called on every rank after each
 /// size. `mpi` has the collectives for Options::compare_mpi; it is null in a job without MPI. Throws

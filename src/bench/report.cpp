@@ -120,10 +120,10 @@ std::string table_line(const Row& row) {
 }
 
 std::string title_line(const Options& options, Rank ranks) {
-  return fmt::format(
-      "# tutti bench: {} on {} ranks, {} buffers, {}{}{}\n", schedule::name_of(options.collective), ranks,
-      memory_of(options), options.mode == Mode::batch ? "back to back" : "fresh inputs",
-      options.link.empty() ? "" : ", each with an emulated link of " + options.link, note_on_ranks(options));
+  return fmt::format("# tutti bench: {} on {} ranks, {} buffers, {}{}{}\n", options.operation.name(), ranks,
+                     memory_of(options), options.mode == Mode::batch ? "back to back" : "fresh inputs",
+                     options.link.empty() ? "" : ", each with an emulated link of " + options.link,
+                     note_on_ranks(options));
 }
 
 std::string table_header(const Options& options, Rank ranks, const std::string& mpi) {
@@ -170,7 +170,7 @@ std::string nccl_header(const Options& options, Rank ranks, std::span<const std:
       "# Collective test starting: {}\n"
       "# nThread 1 nGpus 1 minBytes {} maxBytes {} step: {}({}) warmup iters: {} iters: {} agg iters: 1 "
       "validation: {} graph: 0\n#\n# Using devices\n",
-      program_of(options.collective), options.begin, options.end, adds ? options.increment : options.factor,
+      options.operation.program(), options.begin, options.end, adds ? options.increment : options.factor,
       adds ? "bytes" : "factor", options.warmup, options.iterations,
       options.check ? options.checked_samples : 0);
   for (std::size_t rank = 0; rank < places.size(); ++rank)
@@ -190,7 +190,7 @@ Timing in_place_columns(const Row& row) {
 }
 
 std::string nccl_line(const Options& options, const Row& row) {
-  const schedule::CollectiveProperties& collective = schedule::properties_of(options.collective);
+  const schedule::CollectiveProperties& collective = options.operation.properties();
   std::string text =
       fmt::format("{:>12}  {:>12}  {:>8}  {:>6}  {:>6}", row.bytes, row.count, nccl_name(row.type),
                   collective.reduces ? nccl_name(row.op) : "none", collective.rooted ? row.root : -1);
@@ -212,17 +212,10 @@ std::string nccl_footer(const Options& options, const std::vector<Row>& rows) {
   double sum = 0;
   for (const Row& row : rows) sum += (row.out_of_place.busbw + in_place_columns(row).busbw) / 2e9;
   return fmt::format("{}# Avg bus bandwidth    : {:g} \n#\n# Collective test concluded: {}\n#\n\n",
-                     verdict_line(rows), sum / static_cast<double>(rows.size()),
-                     program_of(options.collective));
+                     verdict_line(rows), sum / static_cast<double>(rows.size()), options.operation.program());
 }
 
 }  // namespace
-
-std::string program_of(schedule::Collective collective) {
-  if (collective == schedule::Collective::allreduce) return "all_reduce_perf";
-  if (collective == schedule::Collective::allgather) return "all_gather_perf";
-  return fmt::format("{}_perf", schedule::name_of(collective));
-}
 
 Format format_from(std::string_view name) {
   if (name == "table") return Format::table;
@@ -256,8 +249,8 @@ std::string header(Format format, const Options& options, Rank ranks, const std:
     case Format::table: return table_header(options, ranks, mpi);
     case Format::osu:
       return fmt::format(
-          "# tutti {} latency, {} ranks{}\n{}# {:<10}{:>20}{:>20}{:>20}{:>12}{}\n",
-          schedule::name_of(options.collective), ranks, note_on_ranks(options),
+          "# tutti {} latency, {} ranks{}\n{}# {:<10}{:>20}{:>20}{:>20}{:>12}{}\n", options.operation.name(),
+          ranks, note_on_ranks(options),
           options.compares() ? fmt::format("# {}: {}\n", compared_library(options), mpi) : "", "Size",
           "Median Latency(us)", "p1 Latency(us)", "p99 Latency(us)", "Iterations",
           options.compares() ? fmt::format("{:>8} Latency(us)", compared_library(options)) : "");
@@ -304,7 +297,7 @@ std::string footer(Format format, const Options& options, const std::vector<Row>
   if (format == Format::nccl) return nccl_footer(options, rows);
   const std::size_t noisy_rows = count_noisy(rows);
   if (format == Format::json) {
-    base::Json json{{"collective", schedule::name_of(options.collective)},
+    base::Json json{{"collective", options.operation.name()},
                     {"ranks", ranks},
                     {"type", common_name(rows, &Row::type, options.type)},
                     {"op", common_name(rows, &Row::op, options.op)},

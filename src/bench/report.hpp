@@ -17,9 +17,6 @@ enum class Format : std::uint8_t { table, nccl, osu, csv, json };
 /// Returns the format with this name. Throws InvalidArgument that lists the names.
 Format format_from(std::string_view name);
 
-/// Returns the name of the program of nccl-tests that measures a collective, such as "all_reduce_perf".
-std::string program_of(schedule::Collective collective);
-
 /// Returns the text before the rows; empty for json. `mpi` describes the MPI library, or NCCL if that is
 /// compared. Format::nccl lists `places`, which says where each rank runs.
 std::string header(Format format, const Options& options, Rank ranks, const std::string& mpi,

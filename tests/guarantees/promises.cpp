@@ -120,8 +120,8 @@ void few_bytes(Job& job, Communicator& group, const Call& call) {
       schedule::is_by_rank(collective) ? elements / static_cast<std::size_t>(group.size()) : elements;
   const auto subject = call.prepare(job, group, test);
   const auto bytes = static_cast<double>(bench::count_link_bytes(group, [&] { subject->start().wait(); }));
-  const double minimum =
-      bench::min_link_bytes(collective, collectives::state_of(group).topology(), elements * sizeof(float));
+  const double minimum = bench::min_link_bytes({collective}, 0, collectives::state_of(group).topology(),
+                                               elements * sizeof(float));
   // This call is the first step of `auto`, which measures the link with 1/32 of the gradient's bytes. If that
   // is quick, JobMeter::read_probe() sends another 3/8, so a correct call sends up to 1.41 times the minimum.
   const double limit = call.name == "Synchronizer::next+shards" ? 1.45 : 1.25;

@@ -172,6 +172,16 @@ CASES = [
             ),
         )
     ),
+    *(
+        case(
+            3,
+            f"bench --collective {name} -b 12 -e 300K -f 150 -n 2 -w 0 -r 1 --compare mpi",
+            RIGHT,
+            never=["N/A"],
+            mpi=True,
+        )
+        for name in ("gather", "scatter", "allgatherv", "alltoallv", "reduce_scatterv", "sendrecv")
+    ),
     case(2, "bench -e 64 --device cuda", NO_DEVICE, env=HIDDEN_GPUS, status=2, mpi=True),
     *(
         on_fake_devices(

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "base/error.hpp"
-#include "bench/measure.hpp"
+#include "bench/operation.hpp"
 #include "tutti/catalog.hpp"
 
 namespace tutti::prediction {
@@ -87,7 +87,7 @@ Json allreduce_table(const Cluster& cluster, std::span<const Rank> ranks,
     for (const std::uint64_t bytes : sizes) {
       const Estimate selected = allreduce.selected(bytes);
       const double bus_bytes =
-          bench::bus_factor(schedule::Collective::allreduce, count) * static_cast<double>(bytes);
+          bench::Operation{schedule::Collective::allreduce}.bus_factor(count) * static_cast<double>(bytes);
       Json row{{"ranks", count}, {"nodes", allreduce.topology().nodes()}, {"bytes", bytes}};
       row.update(json_of(selected));
       row["busbw_GBps"] = selected.seconds > 0 ? bus_bytes / selected.seconds / 1e9 : 0.0;

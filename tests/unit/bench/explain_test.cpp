@@ -55,11 +55,11 @@ TEST_CASE("an explanation names the call, what was selected, and why") {
 TEST_CASE("an explanation has the size that is measured, in whole elements") {
   const LocalOptions options{.shared_memory = true};
   CHECK_THAT(explained({.begin = 7}, options), ContainsSubstring("of 1 f32 (4 bytes)"));
-  CHECK_THAT(explained({.collective = Collective::alltoall, .begin = 35}, options),
+  CHECK_THAT(explained({.operation = {Collective::alltoall}, .begin = 35}, options),
              ContainsSubstring("of 6 f32 (24 bytes)"));
   CHECK_THROWS_WITH(explained({.begin = 0}, options),
                     ContainsSubstring("--bytes 0 is less than one f32: expected at least 4"));
-  CHECK_THROWS_WITH(explained({.collective = Collective::alltoall, .begin = 11}, options),
+  CHECK_THROWS_WITH(explained({.operation = {Collective::alltoall}, .begin = 11}, options),
                     ContainsSubstring("less than one f32 for each rank: expected at least 12"));
 }
 
@@ -75,7 +75,7 @@ TEST_CASE("an explanation for one rank has no limit") {
 TEST_CASE("an explanation counts all messages, and predicts the alternatives in ascending order") {
   const LocalOptions options{.shared_memory = true, .nodes = {0, 1, 2}};
   const Options call{
-      .collective = Collective::allgather, .begin = 3000, .type = DType::u8, .wire_bytes_per_second = 1e6};
+      .operation = {Collective::allgather}, .begin = 3000, .type = DType::u8, .wire_bytes_per_second = 1e6};
   const std::string text = explained(call, options);
   CHECK_THAT(text, ContainsSubstring("allgather of 3000 u8 (3000 bytes)") &&
                        ContainsSubstring("sent         6 messages, 6000 bytes (all ranks)") &&
@@ -102,7 +102,7 @@ TEST_CASE("in a node, an explanation has the limit of the memory for an allreduc
   CHECK_THAT(explained({.begin = 40'000}, options),
              ContainsSubstring("selected     shm: all ranks share memory") &&
                  ContainsSubstring("sent         0 messages, 0 bytes") && ContainsSubstring("memory-bound"));
-  CHECK_THAT(explained({.collective = Collective::broadcast, .begin = 40'000}, options),
+  CHECK_THAT(explained({.operation = {Collective::broadcast}, .begin = 40'000}, options),
              ContainsSubstring("lower bound  unknown for this collective in shared memory"));
   CHECK_THROWS_AS(explained({.algorithm = "rung"}, options), Error);
 }

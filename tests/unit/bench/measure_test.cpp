@@ -13,13 +13,13 @@ using namespace tutti;
 using namespace tutti::bench;
 using schedule::Collective;
 
-TEST_CASE("every collective is measured with correct results, for both kinds of memory and both modes") {
-  for (const Collective collective : schedule::backend_collectives) {
+TEST_CASE("every operation is measured with correct results, for both kinds of memory and both modes") {
+  for (const Operation& operation : Operation::all()) {
     for (const auto memory : {HostMemory::private_memory, HostMemory::symmetric_memory}) {
       for (const auto mode : {Mode::fresh, Mode::batch}) {
         run_local(3, {.shared_memory = true}, [&](Communicator& world) {
           const base::SteadyClock clock;
-          Options options{.collective = collective, .begin = 64, .end = 65536, .factor = 8, .iterations = 3};
+          Options options{.operation = operation, .begin = 64, .end = 65536, .factor = 8, .iterations = 3};
           options.host_memory = memory;
           options.mode = mode;
           options.root = 1;
@@ -81,12 +81,14 @@ TEST_CASE("the time of a sample is that of rank 0, or the mean, minimum or maxim
 }
 
 TEST_CASE("busbw is computed with the factors of nccl-tests") {
-  CHECK(bus_factor(Collective::allreduce, 4) == 1.5);
-  CHECK(bus_factor(Collective::allgather, 4) == 0.75);
-  CHECK(bus_factor(Collective::reduce_scatter, 2) == 0.5);
-  CHECK(bus_factor(Collective::alltoall, 4) == 0.75);
-  CHECK(bus_factor(Collective::reduce, 4) == 1);
-  CHECK(bus_factor(Collective::broadcast, 7) == 1);
+  CHECK(Operation{Collective::allreduce}.bus_factor(4) == 1.5);
+  CHECK(Operation{Collective::allgather}.bus_factor(4) == 0.75);
+  CHECK(Operation{Collective::reduce_scatter}.bus_factor(2) == 0.5);
+  CHECK(Operation{Collective::alltoall}.bus_factor(4) == 0.75);
+  CHECK(Operation{Collective::reduce}.bus_factor(4) == 1);
+  CHECK(Operation{Collective::broadcast}.bus_factor(7) == 1);
+  CHECK(Operation{Collective::gather}.bus_factor(4) == 0.75);
+  CHECK(Operation::named("sendrecv").bus_factor(4) == 1);
 }
 
 TEST_CASE("options that are invalid or would have no effect are errors") {

@@ -72,9 +72,9 @@ TEST_CASE("the bandwidth of a slow link keeps its digits") {
 }
 
 TEST_CASE("every column of the table has a heading, and every heading a value") {
-  for (const schedule::Collective collective : schedule::backend_collectives) {
+  for (const Operation& operation : Operation::all()) {
     for (const bool limit : {false, true}) {
-      const Options options{.collective = collective,
+      const Options options{.operation = operation,
                             .begin = 64,
                             .end = 64,
                             .iterations = 1,

@@ -55,9 +55,7 @@ void Mailbox::make_room() {
 }
 
 void Mailbox::wait_for(MessageRequest& request) {
-  const std::optional<Rank> peer = request.call.peer;
-  shm::Inbox* const of_peer = peer ? inbox_of(*peer) : nullptr;
-  if (of_peer == nullptr && (peer || uses_transport_)) return progress_->wait_until(request.is_finished, {});
+  if (!uses_only_inbox(request.call)) return progress_->wait_until(request.is_finished, {});
   progress_->wait_until(request.is_finished, [this, &request](Seconds timeout) {
     const bool is_send = request.call.is_send;
     const shm::Inbox& inbox = *(is_send ? inbox_of(*request.call.peer) : inbox_);

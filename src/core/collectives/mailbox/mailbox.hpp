@@ -96,6 +96,10 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
     return neighbors_.empty() ? nullptr : neighbors_[static_cast<std::size_t>(rank)].inbox;
   }
 
+  bool uses_only_inbox(const MessageCall& call) const {
+    return call.peer ? inbox_of(*call.peer) != nullptr : !uses_transport_;
+  }
+
   Neighbor& neighbor(Rank rank) { return neighbors_[static_cast<std::size_t>(rank)]; }
 
   // Only the next three functions are called without the progress lock.

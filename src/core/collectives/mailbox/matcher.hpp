@@ -100,6 +100,12 @@ class Matcher : private base::NonCopyable {
   /// what has arrived. If there is no memory for that, the message is dropped, and std::bad_alloc is thrown.
   void withdraw(PostedReceive& receive);
 
+  /// Records a whole message that went to the buffer of a receive that was never posted, so that withdraw()
+  /// can take it back.
+  void note_bypass(PostedReceive& receive, Rank from, std::size_t bytes) {
+    receive.message = {from, receive.tag, bytes, bytes, next_number_++, nullptr, &receive};
+  }
+
   /// Keeps the message of a receive in memory of its own, because another receive uses the same buffer. The
   /// caller copies it to the buffer when the program learns of it.
   static void defer(PostedReceive& receive);

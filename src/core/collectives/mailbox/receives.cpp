@@ -16,7 +16,7 @@ constexpr std::uint32_t parts_per_pass = 64;
 
 void Mailbox::receive(const MessageCall& call, std::span<std::byte> data, const Envelope& envelope) {
   ReceiveRequest request(*this, call, data, envelope);
-  const bool is_local = call.peer ? inbox_of(*call.peer) != nullptr : !uses_transport_;
+  const bool is_local = uses_only_inbox(call);
   // A brief wait without the lock lets a short message bypass the matcher.
   std::uint32_t spins = is_local && is_quiet_.load(std::memory_order_acquire) ? progress_->spins() / 8 : 0;
   for (; spins > 0 && inbox_->peek() == nullptr; --spins) base::pause_processor();
@@ -41,6 +41,7 @@ bool Mailbox::take_directly(ReceiveRequest& request) {
   if (from != request.from.value_or(from) || !request.accepts(part->bytes)) return false;
   transport().note_message_beside(from, part->bytes, /*is_send=*/false);
   request.envelope.fill(from, part->bytes);
+  matcher_.note_bypass(request, from, part->bytes);
   inbox_->take(*part, request.data.data());
   inbox_->wake_sleepers();
   return true;
@@ -55,7 +56,10 @@ std::shared_ptr<Awaitable> Mailbox::start_receive(const MessageCall& call, std::
     const base::Lock lock(progress_->lock());
     request->is_deferred = claims_.clear(data);
     claims_.add(request);
-    post(*request);
+    if (!request->is_deferred && uses_only_inbox(call) && take_directly(*request))
+      request->is_finished.store(true, std::memory_order_release);
+    else
+      post(*request);
   }
   try {
     if (!request->is_finished) progress_->hand_over();

@@ -1,6 +1,7 @@
 #include "transport/mpi/mpi_collectives.hpp"
 
 #include <climits>
+#include <vector>
 
 #include "base/error.hpp"
 #include "transport/mpi/mpi_call.hpp"
@@ -118,8 +119,38 @@ class Native final : public MpiCollectives {
       case Collective::alltoall:
         mpi_check(MPI_Alltoall(call.in, a.count, a.type, a.out, a.count, a.type, comm_), "MPI_Alltoall");
         return;
-      default: schedule::fail_without_backend(call.collective);
+      case Collective::gather:
+        mpi_check(MPI_Gather(call.in, a.count, a.type, a.out, a.count, a.type, a.root, comm_), "MPI_Gather");
+        return;
+      case Collective::scatter:
+        mpi_check(MPI_Scatter(call.in, a.count, a.type, a.out, a.count, a.type, a.root, comm_),
+                  "MPI_Scatter");
+        return;
+      case Collective::allgatherv:
+        set_blocks(a.count);
+        mpi_check(
+            MPI_Allgatherv(call.in, a.count, a.type, a.out, counts_.data(), starts_.data(), a.type, comm_),
+            "MPI_Allgatherv");
+        return;
+      case Collective::alltoallv:
+        set_blocks(a.count);
+        mpi_check(MPI_Alltoallv(call.in, counts_.data(), starts_.data(), a.type, a.out, counts_.data(),
+                                starts_.data(), a.type, comm_),
+                  "MPI_Alltoallv");
+        return;
+      case Collective::reduce_scatterv:
+        set_blocks(a.count);
+        mpi_check(MPI_Reduce_scatter(call.in, a.out, counts_.data(), a.type, a.op, comm_),
+                  "MPI_Reduce_scatter");
+        return;
     }
+  }
+
+  void send_and_receive(const MpiCall& call, Rank to, Rank from) override {
+    const Arguments a(call);
+    mpi_check(MPI_Sendrecv(call.in, a.count, a.type, to, 0, a.out, a.count, a.type, from, 0, comm_,
+                           MPI_STATUS_IGNORE),
+              "MPI_Sendrecv");
   }
 
   std::unique_ptr<MpiRequest> start(const MpiCall& call) override {
@@ -156,7 +187,21 @@ class Native final : public MpiCollectives {
   }
 
  private:
+  /// Describes one block of `count` elements for each rank. A repeated call keeps the arrays, as a program
+  /// would.
+  void set_blocks(int count) {
+    if (!counts_.empty() && counts_.front() == count) return;
+    int ranks = 0;
+    mpi_check(MPI_Comm_size(comm_, &ranks), "MPI_Comm_size");
+    starts_.resize(static_cast<std::size_t>(ranks));
+    for (std::size_t rank = 0; rank < starts_.size(); ++rank)
+      starts_[rank] = to_int(rank * static_cast<std::size_t>(count));
+    counts_.assign(starts_.size(), count);
+  }
+
   MPI_Comm comm_;
+  std::vector<int> counts_;
+  std::vector<int> starts_;
 };
 
 }  // namespace

@@ -16,7 +16,7 @@ struct MpiCall {
   schedule::Collective collective = schedule::Collective::allreduce;
   const void* in = nullptr;
   void* out = nullptr;
-  /// Elements of the whole buffer, or of one block if schedule::is_by_rank(collective).
+  /// Elements of the whole buffer, or of one block if schedule::is_by_rank(collective). Blocks are equal.
   std::size_t count = 0;
   DType type = DType::f32;
   Op op = Op::sum;  ///< average returns the sum, because MPI has no average
@@ -42,7 +42,9 @@ class MpiCollectives : private base::NonCopyable {
   /// Blocks until the collective is complete. Throws InvalidArgument if MPI does not support the call, and
   /// Error if it fails.
   virtual void run(const MpiCall& call) = 0;
-  /// Starts the nonblocking collective. Throws as run() does.
+  /// Sends `call.in` to one rank while it receives `call.out` from another, with MPI_Sendrecv.
+  virtual void send_and_receive(const MpiCall& call, Rank to, Rank from) = 0;
+  /// Starts the nonblocking form of one of schedule::backend_collectives. Throws as run() does.
   virtual std::unique_ptr<MpiRequest> start(const MpiCall& call) = 0;
 };
 

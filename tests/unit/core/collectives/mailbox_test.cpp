@@ -229,6 +229,22 @@ TEST_CASE(
   });
 }
 
+TEST_CASE("receives that find their messages in the inbox give them back in the order of arrival") {
+  const std::size_t count = GENERATE(0U, 1U, 500U);
+  const std::size_t stride = GENERATE(0U, 500U);
+  run_with_inboxes(2, [&](Communicator& group) {
+    for (int number = 0; number < 4 && group.rank() == 0; ++number) group.send(numbers(count, number), 1);
+    group.barrier();
+    if (group.rank() == 0) return;
+    std::vector<int> memory(1500);
+    std::vector<Work> receives;
+    for (std::size_t i = 0; i < 3; ++i)
+      receives.push_back(group.receive_async(std::span(memory).subspan(i * stride, count), 0));
+    for (const std::size_t i : {1U, 2U, 0U}) receives[i] = {};
+    for (int number = 0; number < 4; ++number) receive_numbers(group, count, number, 0);
+  });
+}
+
 TEST_CASE("a buffer of several receives has the message of the one that was awaited last") {
   run_with_inboxes(2, [](Communicator& group) {
     std::vector<int> data(long_count);
