@@ -73,6 +73,7 @@ class Service : private base::NonCopyable {
 };
 
 class AsyncOperation;
+class BufferClaims;
 
 /// The unfinished asynchronous calls of a communicator. Message tags repeat after transport::sequence_window
 /// calls, so a call that is further ahead of the oldest one does not begin yet. The progress lock guards it.
@@ -234,6 +235,9 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
 
   WaitHabit& habit() { return habit_; }
 
+  /// Belongs to the mailboxes of all communicators, which create and use it under the progress lock.
+  std::shared_ptr<BufferClaims>& buffer_claims() { return buffer_claims_; }
+
   /// Waits until all operations of all communicators have ended.
   void finish_all() TUTTI_EXCLUDES(mutex_);
   /// Advances all operations until `condition`, which is called under the progress lock, is true.
@@ -343,6 +347,7 @@ class ProgressEngine : private base::NonCopyable, public std::enable_shared_from
   std::atomic<bool> has_services_ = false;
   std::atomic<bool> had_work_ = false;  ///< has_work() after the last pass
   WaitHabit habit_;
+  std::shared_ptr<BufferClaims> buffer_claims_;
   std::mutex sleep_mutex_;  ///< guards the next two members and `thread_`, and is never held for long
   std::vector<std::shared_ptr<AsyncOperation>> inbox_;  ///< operations that the next pass adopts
   bool has_news_ = false;                  ///< whether an operation was added since the thread last slept

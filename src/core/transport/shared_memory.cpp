@@ -344,11 +344,13 @@ ProcessMonitor::ProcessMonitor(const LocalRank& place) {
   }
 }
 
-std::optional<Rank> ProcessMonitor::ended_rank() const {
+std::optional<Rank> ProcessMonitor::ended_rank(const std::function<bool(Rank)>& is_needed) const {
   if (processes_.empty()) return std::nullopt;
   const std::size_t turns = base::ceil_div(processes_.size(), processes_per_call);
   for (std::size_t i = calls_++ % turns; i < processes_.size(); i += turns) {
-    if (has_process_ended(processes_[i].second)) return processes_[i].first;
+    // What a rank has done is final only after its end, so the order of the two tests matters.
+    const auto [rank, pid] = processes_[i];
+    if (has_process_ended(pid) && is_needed(rank)) return rank;
   }
   return std::nullopt;
 }

@@ -70,9 +70,9 @@ class ProcessMonitor : private base::NonCopyable {
   /// Collective over the ranks of the node. Ranks that are threads of this process, or in another PID
   /// namespace, cannot be monitored and are ignored.
   explicit ProcessMonitor(const LocalRank& place);
-  /// Returns a rank whose process has ended, or nothing. Call it repeatedly: on a large node, successive
-  /// calls examine different processes.
-  std::optional<Rank> ended_rank() const;
+  /// Returns a rank that `is_needed` although its process has ended, or nothing. Call it repeatedly: on a
+  /// large node, successive calls examine different processes.
+  std::optional<Rank> ended_rank(const std::function<bool(Rank)>& is_needed) const;
 
  private:
   static constexpr std::size_t processes_per_call = 8;

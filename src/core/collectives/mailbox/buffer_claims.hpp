@@ -15,7 +15,7 @@ namespace tutti::collectives {
 /// released right afterwards, and must give its message back unharmed; see Matcher::defer().
 class BufferClaims {
  public:
-  /// Defers the older receives that overlap `buffer`, and returns whether there are any.
+  /// Defers the unreported receives that overlap `buffer`, and returns whether there are any.
   bool clear(std::span<const std::byte> buffer);
   /// Must follow clear() of its buffer.
   void add(const std::shared_ptr<ReceiveRequest>& request);

@@ -72,7 +72,8 @@ void Mailbox::wait_in_call(MessageRequest& request) {
     bool is_delivering = false;
     if (request.call.is_send) {
       const base::Lock lock(progress_->lock());
-      is_delivering = request.index && keep_rest(static_cast<SendRequest&>(request));
+      if (request.index) leave_behind(static_cast<SendRequest&>(request));
+      is_delivering = request.index.has_value();
     }
     request.release(/*unwinding=*/true);
     if (is_delivering) progress_->hand_over();

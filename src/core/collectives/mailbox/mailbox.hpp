@@ -86,7 +86,6 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
     shm::Inbox* inbox = nullptr;
     Rank member = 0;  ///< its rank in the node
     std::uint64_t bytes_sent = 0;
-    std::size_t missing_bytes = 0;  ///< of the last message that has begun to arrive from it
   };
 
   transport::Transport& transport() { return detector_.transport(); }
@@ -110,6 +109,7 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
   // sends.cpp
   std::shared_ptr<SendRequest> begin_send(const MessageCall& call, std::span<const std::byte> data);
   void send_while_receiver_follows(SendRequest& request);
+  void leave_behind(SendRequest& request);
   bool put(Rank to, shm::Outgoing& message);
   transport::RequestId transfer(Rank to, shm::Outgoing& message);
   void divert(Rank to);
@@ -119,6 +119,7 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
   bool advance_transfers();
 
   // receives.cpp
+  BufferClaims& claims();
   bool take_directly(ReceiveRequest& request);
   void post(ReceiveRequest& request);
   bool collect(bool empties_inbox);
@@ -153,8 +154,7 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
   Traffic traffic_;
   Matcher matcher_;
   std::optional<transport::UserMessage> taken_;  ///< from the transport, while older messages precede it
-  BufferClaims claims_;
-  std::map<Rank, SendQueue> queues_;                   ///< the sends that wait for room in an inbox
+  std::map<Rank, SendQueue> queues_;             ///< the sends that wait for room in an inbox
   std::list<std::shared_ptr<SendRequest>> transfers_;  ///< the sends in the transport
   std::vector<MessageRequest*> open_;
   std::size_t open_sends_ = 0;

@@ -50,8 +50,16 @@ void Matcher::defer(PostedReceive& receive) {
 }
 
 void Matcher::add(transport::UserMessage message) {
+  abandon(message.peer);
   place({message.peer, message.tag, message.bytes, message.bytes, next_number_++, std::move(message.data)},
         oldest_receive(message.peer, message.tag));
+}
+
+void Matcher::add_rest(const transport::UserMessage& rest) {
+  const Message* const message = arriving(rest.peer);
+  if (message == nullptr || message->bytes - message->arrived != rest.bytes) return;
+  std::copy_n(rest.data.get(), rest.bytes, next_bytes(rest.peer));
+  note_arrived(rest.peer, rest.bytes);
 }
 
 void Matcher::begin(Rank from, std::uint32_t tag, std::size_t bytes) {

@@ -110,8 +110,10 @@ class Matcher : private base::NonCopyable {
   /// caller copies it to the buffer when the program learns of it.
   static void defer(PostedReceive& receive);
 
-  /// Adds a whole message.
+  /// Adds a whole message. If an earlier one from that rank is incomplete, its sender has given it up.
   void add(transport::UserMessage message);
+  /// Completes the message that has begun to arrive from that rank, unless it was abandoned.
+  void add_rest(const transport::UserMessage& rest);
   /// Adds a message whose bytes will follow. Messages from one rank arrive one after another. If this throws
   /// std::bad_alloc, it can be called again.
   void begin(Rank from, std::uint32_t tag, std::size_t bytes);

@@ -22,11 +22,17 @@ void Mailbox::receive(const MessageCall& call, std::span<std::byte> data, const 
   for (; spins > 0 && inbox_->peek() == nullptr; --spins) base::pause_processor();
   {
     const base::Lock lock(progress_->lock());
-    request.is_deferred = claims_.clear(data);
+    request.is_deferred = claims().clear(data);
     if (is_local && take_directly(request)) return;
     post(request);
   }
   wait_in_call(request);
+}
+
+BufferClaims& Mailbox::claims() {
+  std::shared_ptr<BufferClaims>& claims = progress_->buffer_claims();
+  if (!claims) claims = std::make_shared<BufferClaims>();
+  return *claims;
 }
 
 /// Completes a receive that is not posted, if its whole message is the next part in the inbox, and no other
@@ -54,8 +60,8 @@ std::shared_ptr<Awaitable> Mailbox::start_receive(const MessageCall& call, std::
   request->mailbox_owner = shared_from_this();
   {
     const base::Lock lock(progress_->lock());
-    request->is_deferred = claims_.clear(data);
-    claims_.add(request);
+    request->is_deferred = claims().clear(data);
+    claims().add(request);
     if (!request->is_deferred && uses_only_inbox(call) && take_directly(*request))
       request->is_finished.store(true, std::memory_order_release);
     else
@@ -101,14 +107,9 @@ void Mailbox::read_transport() {
     const bool is_detour = inbox_of(from) != nullptr;
     if (is_detour) read_inbox(/*empties_inbox=*/true, inbox_->capacity());
     transport::UserMessage message = *std::exchange(taken_, std::nullopt);
-    if (is_detour) inbox_->count_detour(neighbor(from).member, -1);
-    if (is_detour && message.bytes > 0 && std::exchange(neighbor(from).missing_bytes, 0) == message.bytes) {
-      if (std::byte* const rest = matcher_.next_bytes(from))
-        std::copy_n(message.data.get(), message.bytes, rest);
-      matcher_.note_arrived(from, message.bytes);
-    } else {
-      matcher_.add(std::move(message));
-    }
+    const bool is_rest = is_detour && inbox_->next_detour_is_rest(neighbor(from).member);
+    if (is_detour) inbox_->count_detour(neighbor(from).member, -1, is_rest);
+    is_rest ? matcher_.add_rest(message) : matcher_.add(std::move(message));
   }
 }
 
@@ -121,10 +122,8 @@ bool Mailbox::read_inbox(bool empties_inbox, std::uint32_t most_parts) {
     const std::size_t bytes = part->bytes;
     if (part->is_first) {
       matcher_.begin(from, part->tag, part->message_bytes);
-      neighbor(from).missing_bytes = part->message_bytes;
       transport().note_message_beside(from, part->message_bytes, /*is_send=*/false);
     }
-    neighbor(from).missing_bytes -= bytes;
     inbox_->take(*part, matcher_.next_bytes(from));
     matcher_.note_arrived(from, bytes);
   }

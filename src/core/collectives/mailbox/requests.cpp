@@ -48,7 +48,10 @@ void ReceiveRequest::report() {
   // The lock keeps a second thread from returning before the copy is complete.
   const base::Lock lock(mailbox.progress_->lock());
   if (is_reported.exchange(true)) return;
-  if (!error) std::copy_n(message->storage.get(), message->bytes, data.data());
+  if (!error) {
+    mailbox.claims().clear(data);
+    std::copy_n(message->storage.get(), message->bytes, data.data());
+  }
   message.reset();
 }
 

@@ -87,7 +87,12 @@ void Mailbox::send_while_receiver_follows(SendRequest& request) {
     const bool progressed = advance_queues();
     return request.is_finished ? Status::complete : progressed ? Status::progressed : Status::waiting;
   });
-  if (request.is_finished) return;
+  if (!request.is_finished) leave_behind(request);
+}
+
+/// Makes sure that an open send is delivered although its caller returns, and may never call tutti again.
+void Mailbox::leave_behind(SendRequest& request) {
+  if (request.transfer) return;
   if (progress_->has_thread())
     keep_rest(request);
   else
@@ -122,15 +127,16 @@ bool Mailbox::put(Rank to, shm::Outgoing& message) {
 /// Passes the rest of a message to the transport, which copies what it cannot send at once.
 transport::RequestId Mailbox::transfer(Rank to, shm::Outgoing& message) {
   shm::Inbox* const inbox = inbox_of(to);
+  const bool is_rest = message.has_begun;
   // The detour is counted first, so that the counters are never negative.
-  if (inbox != nullptr) inbox->count_detour(node_->rank(), 1);
+  if (inbox != nullptr) inbox->count_detour(node_->rank(), 1, is_rest);
   try {
     const transport::RequestId id = transport().send_copy(to, message.tag, message.rest);
     message = {.has_begun = true};
     if (inbox != nullptr) inbox->wake_sleepers();
     return id;
   } catch (...) {
-    if (inbox != nullptr) inbox->count_detour(node_->rank(), -1);
+    if (inbox != nullptr) inbox->count_detour(node_->rank(), -1, is_rest);
     throw;
   }
 }

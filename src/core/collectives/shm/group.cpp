@@ -196,9 +196,9 @@ std::optional<std::string> Group::find_missing_rank(std::uint64_t stamp) const {
       return fmt::format("{} destroyed its communicator before this operation", name(r));
   }
   // A process that exited after it completed the operation is no error.
-  const auto rank = process_monitor_.ended_rank();
-  if (rank && of(*rank).status.left.load(std::memory_order_acquire) < stamp)
-    return fmt::format("the process of {} has ended", name(*rank));
+  const auto rank = process_monitor_.ended_rank(
+      [&](Rank r) { return of(r).status.left.load(std::memory_order_acquire) < stamp; });
+  if (rank) return fmt::format("the process of {} has ended", name(*rank));
   return std::nullopt;
 }
 

@@ -99,11 +99,14 @@ class Inbox {
     return state_->is_overflowing.load(std::memory_order_relaxed) && state_->is_overflowing.exchange(false);
   }
 
-  /// The sender adds 1 for a detour, and the owner −1.
-  void count_detour(Rank sender, std::int32_t change) {
-    detours_[sender] += change;
+  /// The sender adds 1 for a detour, and the owner −1. `is_rest` says that it continues a message that has
+  /// begun in the inbox, which only the oldest open detour of a sender can do.
+  void count_detour(Rank sender, std::int32_t change, bool is_rest) {
+    detours_[sender] += change * (is_rest ? 3 : 2);
     state_->open_detours += change;
   }
+
+  bool next_detour_is_rest(Rank sender) const { return detours_[sender] % 2 != 0; }
 
   /// The second function may be called without the progress lock, and before prepare().
   bool has_detours_from(Rank sender) const { return has_detours() && detours_[sender] != 0; }
@@ -134,7 +137,7 @@ class Inbox {
   std::uint32_t cell_count_;  ///< the same
   std::byte* ring_;
   Cell* cells_;
-  std::atomic<std::int32_t>* detours_;  ///< by sender
+  std::atomic<std::int32_t>* detours_;  ///< by sender: twice their number, plus 1 if one is a rest
   std::size_t memory_bytes_;
   bool has_several_senders_;
   bool is_prepared_ = false;

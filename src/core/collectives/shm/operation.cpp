@@ -211,11 +211,21 @@ bool SharedMemoryOperation::try_stage() {
       chunk < Group::buffers_per_rank || !chunks_.writes() ||
       all_reached(&Control::consumed, group_.consumed, chunk + 1 - Group::buffers_per_rank, every_rank);
   if (!buffer_is_free) return false;
-  if (chunks_.writes()) chunks_.stage(staged_, group_.buffer_to_fill(chunk));
+  if (chunks_.writes()) chunks_.stage(staged_, buffer_to_fill(chunk));
   ++staged_;
   // The announcement tells of a chunk that is staged before it; see note_staged().
   if (chunks_.writes() && phase_ != Phase::queued) publish(&Control::staged, chunk + 1);
   return true;
+}
+
+/// If the memory cannot be reserved, the other ranks learn the reason.
+std::byte* SharedMemoryOperation::buffer_to_fill(std::uint64_t chunk) {
+  try {
+    return group_.buffer_to_fill(chunk);
+  } catch (const SystemError& error) {
+    report_failure(ControlMessage::Kind::peer_lost, fmt::format("{}: {}", label(), error.what()));
+    throw;
+  }
 }
 
 bool SharedMemoryOperation::try_sum() {

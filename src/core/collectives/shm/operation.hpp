@@ -125,6 +125,7 @@ class SharedMemoryOperation final : public Operation {
   bool advance_staging();
   // Each runs its step on the next chunk, and returns false if there is none or it must wait.
   bool try_stage();
+  std::byte* buffer_to_fill(std::uint64_t chunk);
   bool try_sum();
   bool try_reduce();
   bool try_gather();

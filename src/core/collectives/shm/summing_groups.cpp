@@ -25,9 +25,12 @@ bool shares_caches(std::span<const std::int32_t> caches, std::size_t size) {
 Rank SummingGroups::size_for(std::span<const std::int32_t> caches) {
   const std::size_t ranks = caches.size();
   if (ranks <= few_ranks || (ranks < ranks_with_short_slices && shares_caches(caches, ranks))) return 1;
-  std::size_t size = largest_group;
-  while (size > 1 && (size == ranks || ranks % size != 0 || !shares_caches(caches, size))) size /= 2;
-  return static_cast<Rank>(size);
+  std::size_t largest = largest_group;
+  while (largest == ranks || ranks % largest != 0) largest /= 2;
+  std::size_t size = largest;
+  while (!shares_caches(caches, size)) size /= 2;
+  // A launcher may place consecutive ranks on different sockets.
+  return static_cast<Rank>(size == 1 && ranks >= ranks_with_short_slices ? largest : size);
 }
 
 std::size_t SummingGroups::chunk_elements(std::size_t buffer_bytes, std::size_t element_bytes,

@@ -6,6 +6,7 @@
 #include <functional>
 #include <numeric>
 #include <optional>
+#include <span>
 #include <string>
 #include <thread>
 #include <vector>
@@ -47,14 +48,21 @@ void receive_numbers(Communicator& group, std::size_t count, int first, std::opt
   base::require(data == numbers(count, first), "the {} numbers from {} on are wrong", count, first);
 }
 
-/// Leaves the start of a message in the receiver's inbox. Without a background thread, the rest stays queued.
-void begin_message(Communicator& group, const std::vector<int>& data, Rank to) {
-  try {
-    group.send(data, to, 0, 1e-6);
-  } catch (const TimeoutError&) {
-    return;
-  }
-  base::fail<Error>("the whole message has fitted into the inbox");
+/// Fills the receiver's inbox with more of a message, as a sender that stops in the middle of it does.
+void put_some(Communicator& group, collectives::shm::Outgoing& message, Rank to) {
+  const collectives::CommunicatorState& state = collectives::state_of(group);
+  const base::Lock lock(state.runtime().progress->lock());
+  collectives::shm::Inbox& inbox = state.shm_group()->inbox(to);
+  inbox.prepare();
+  while (!message.is_sent() && inbox.put(group.rank(), message)) continue;
+}
+
+/// Leaves the start of a message in the receiver's inbox, and returns its unsent end.
+collectives::shm::Outgoing begin_message(Communicator& group, const std::vector<int>& data, Rank to) {
+  collectives::shm::Outgoing message{0, std::as_bytes(std::span(data))};
+  put_some(group, message, to);
+  base::require(!message.is_sent(), "the whole message has fitted into the inbox");
+  return message;
 }
 
 void await_flag(const std::atomic<bool>& flag) {
@@ -130,10 +138,11 @@ TEST_CASE("a receive that ends in the middle of a message leaves all of it to th
   run_local(2, with_small_inboxes(), [&](Communicator& group) {
     std::vector<int> data = numbers(long_count, group.rank() == 0 ? 1 : -100'000);
     if (group.rank() == 0) {
-      begin_message(group, data, 1);
-      std::ranges::fill(data, 0);
+      auto message = begin_message(group, data, 1);
       has_begun = true;
-      return await_flag(has_given_up);
+      await_flag(has_given_up);
+      for (; !message.is_sent(); std::this_thread::sleep_for(Seconds(1e-3))) put_some(group, message, 1);
+      return;
     }
     await_flag(has_begun);
     if (times_out)
@@ -274,19 +283,72 @@ TEST_CASE("a thread may wait for a receive while its communicator is destroyed")
   });
 }
 
-TEST_CASE("a blocking send that times out frees its buffer, and is still delivered") {
+TEST_CASE("a blocking send that times out frees its buffer, and arrives while its sender is outside tutti") {
+  const bool has_thread = GENERATE(false, true);
   std::atomic<bool> has_timed_out = false;
-  run_local(2, with_small_inboxes(), [&](Communicator& group) {
+  std::atomic<bool> has_received = false;
+  run_local(2, with_small_inboxes(has_thread), [&](Communicator& group) {
     if (group.rank() == 1) {
       await_flag(has_timed_out);
       receive_numbers(group, long_count, 1, 0);
+      has_received = true;
       return receive_numbers(group, 3, 2, 0);
     }
     std::vector<int> data = numbers(long_count, 1);
     CHECK_THROWS_WITH(group.send(data, 1, 0, 0.01), ContainsSubstring("stays queued"));
     std::ranges::fill(data, 0);
     has_timed_out = true;
+    await_flag(has_received);
     group.send(numbers(3, 2), 1);
+  });
+}
+
+TEST_CASE("a message that its sender has given up is neither received nor joined to the next") {
+  const bool is_as_long_as_the_rest = GENERATE(false, true);
+  std::atomic<std::size_t> count = 0;
+  std::atomic<bool> has_sent = false;
+  run_local(2, with_small_inboxes(), [&](Communicator& group) {
+    if (group.rank() == 0) {
+      const std::size_t rest = begin_message(group, numbers(long_count, 1), 1).rest.size() / sizeof(int);
+      count = is_as_long_as_the_rest ? rest : long_count;
+      Work send = group.send_async(numbers(count, 2), 1);
+      has_sent = true;
+      return send.wait();
+    }
+    await_flag(has_sent);
+    receive_numbers(group, count, 2, 0);
+  });
+}
+
+TEST_CASE("one handle and one buffer can poll two communicators") {
+  run_with_inboxes(2, [](Communicator& world) {
+    Communicator other = world.split(0);
+    if (world.rank() == 0) world.send(numbers(4, 1), 1);
+    if (world.rank() == 0) other.send(numbers(4, 2), 1);
+    world.barrier();
+    if (world.rank() == 0) return;
+    std::vector<int> data(4);
+    Work work = world.receive_async(data, 0);
+    work = other.receive_async(data, 0);
+    work.wait();
+    base::require(data == numbers(4, 2), "the second receive has another message");
+    receive_numbers(world, 4, 1, 0);
+  });
+}
+
+TEST_CASE("waiting for an older receive does not spoil the message of a later one in the same buffer") {
+  run_with_inboxes(2, [](Communicator& group) {
+    for (int number = 0; number < 3 && group.rank() == 0; ++number) group.send(numbers(4, number), 1);
+    group.barrier();
+    if (group.rank() == 0) return;
+    std::vector<int> data(4);
+    Work first = group.receive_async(data, 0);
+    group.receive_async(data, 0).wait();
+    Work third = group.receive_async(data, 0);
+    first.wait();
+    base::require(data == numbers(4, 0), "the first receive has another message");
+    third.wait();
+    base::require(data == numbers(4, 2), "the third receive has another message");
   });
 }
 

@@ -142,6 +142,7 @@ TEST_CASE("ranks add in the largest aligned groups that share a cache") {
   CHECK(size(56, 56) == 8);
   CHECK(size(127, 8) == 1);
   CHECK(size(16, 1) == 1);
+  CHECK(size(128, 1) == 16);
   CHECK(size(16, 16) == 1);
   CHECK(size(8, 4) == 1);
 }

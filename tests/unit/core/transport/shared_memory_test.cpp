@@ -111,8 +111,9 @@ TEST_CASE("the end of another process is detected", "[real-time]") {
       [](const LocalRank& place) {
         const ProcessMonitor watch(place);
         if (place.rank == 2) return true;
-        for (int i = 0; i < 2000 && !watch.ended_rank(); ++i) usleep(1000);
-        return watch.ended_rank() == Rank{2} || watch.ended_rank() == Rank{1};
+        const auto is_last = [](Rank rank) { return rank == 2; };
+        for (int i = 0; i < 2000 && !watch.ended_rank(is_last); ++i) usleep(1000);
+        return watch.ended_rank(is_last) == Rank{2};
       },
       own);
   CHECK(own);
@@ -128,16 +129,18 @@ TEST_CASE("on a large node, the end of any process is detected, whether or not i
     siginfo_t status{};
     REQUIRE(waitid(P_PID, static_cast<id_t>(child), &status, flags) == 0);
     for (Rank ended = 1; ended < ranks; ++ended) {
+      // The lower ranks have ended too, but after they had done their part.
       const auto gather = [&](const SetupRecord& own) {
         std::vector<SetupRecord> all;
         for (Rank rank = 0; rank < ranks; ++rank)
-          fmt::format_to(all.emplace_back().data(), "{}{}", rank == ended ? child : 1,
+          fmt::format_to(all.emplace_back().data(), "{}{}", rank <= ended ? child : 1,
                          std::strchr(own.data(), ' '));
         return all;
       };
       const ProcessMonitor monitor({.rank = 0, .ranks = ranks, .gather = gather});
       std::optional<Rank> found;
-      for (Rank call = 0; call < ranks && !found; ++call) found = monitor.ended_rank();
+      for (Rank call = 0; call < ranks && !found; ++call)
+        found = monitor.ended_rank([&](Rank rank) { return rank >= ended; });
       CHECK(found == ended);
     }
   }
