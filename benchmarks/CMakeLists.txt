@@ -8,7 +8,7 @@ tutti_benchmark(collectives/bench_allreduce.cpp tutti)
 tutti_benchmark(compression/bench_codec.cpp tutti_codecs)
 tutti_benchmark(collectives/bench_ranks.cpp tutti_reducer tutti_session)
 if(TUTTI_MPI_FLAVOUR STREQUAL "openmpi")
-  # one_node.py compiles this program for each library. clang-tidy needs the flags of MPI from this target.
+  # against_mpi.py compiles this program for each library. clang-tidy needs the flags of MPI from this target.
   tutti_benchmark(collectives/bench_operations.cpp MPI::MPI_CXX)
   target_compile_definitions(bench_operations PRIVATE PLAIN_MPI)
   add_dependencies(bench_ranks tutti_mpi_openmpi)

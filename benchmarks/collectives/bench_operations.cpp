@@ -1,5 +1,5 @@
 // Times collectives and messages on one node, with the same code for tutti and for any MPI library. Compile
-// it with -DPLAIN_MPI for MPI, or with -DC_API for tutti's C API. one_node.py compiles and runs it.
+// it with -DPLAIN_MPI for MPI, or with -DC_API for tutti's C API. against_mpi.py compiles and runs it.
 //
 //   mpirun -n 2 bench_operations PATH
 //
@@ -203,7 +203,7 @@ void serve(Library& library, const std::string& path) {
 
 int main(int argc, char* argv[]) {
   try {
-    if (argc != 2) throw std::runtime_error("usage: bench_operations PATH; one_node.py runs this program");
+    if (argc != 2) throw std::runtime_error("usage: bench_operations PATH; against_mpi.py runs this program");
     const std::string path = argv[1];
     // As in a process that has run for a while. Some MPI libraries would otherwise map new memory in every
     // call.

@@ -1,4 +1,4 @@
-"""The cells of collectives/one_node.py, and tables of its results."""
+"""The cells of collectives/against_mpi.py, and tables of its results."""
 
 from statistics import geometric_mean
 from typing import Any

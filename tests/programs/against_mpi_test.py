@@ -1,4 +1,4 @@
-"""Tests benchmarks/collectives/one_node.py. The program behind it verifies the result of every operation."""
+"""Tests benchmarks/collectives/against_mpi.py, whose program verifies the result of every operation."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from programs import BENCHMARKS, run
 
-ONE_NODE = (sys.executable, BENCHMARKS / "collectives/one_node.py")
+AGAINST_MPI = (sys.executable, BENCHMARKS / "collectives/against_mpi.py")
 
 
 @pytest.mark.long("programs")
@@ -20,7 +20,7 @@ def test_every_cell_gets_a_ratio(interface):
     # With more ranks than cores, no sample is dropped on a busy machine.
     ranks = os.cpu_count() + 1
     options = ("--ranks", ranks, "--interface", interface, "--bytes", "24 70000", "--results", "out.jsonl")
-    table = run(*ONE_NODE, "--rounds", 1, *options)
+    table = run(*AGAINST_MPI, "--rounds", 1, *options)
     settings, *results = map(json.loads, Path("out.jsonl").read_text().splitlines())
     assert settings["libraries"] == ["tutti", "MPI"]
     assert len(results) == 2 * 25 + 3
@@ -36,4 +36,4 @@ def test_every_cell_gets_a_ratio(interface):
     ],
 )
 def test_wrong_options_are_refused(options, cause):
-    assert cause in run(*ONE_NODE, *options.split(), status=1)
+    assert cause in run(*AGAINST_MPI, *options.split(), status=1)

@@ -1,12 +1,15 @@
-"""Times all collectives and messages on this node, with tutti and with one or more MPI libraries.
+"""Times all collectives and messages on this machine, with tutti and with one or more MPI libraries.
 
-    python3 benchmarks/collectives/one_node.py --mpi "Open MPI 4.1.4" --mpi "MPICH 5.0.2=/opt/mpich"
+    python3 benchmarks/collectives/against_mpi.py --mpi "Open MPI 4.1.4" --mpi "MPICH 5.0.2=/opt/mpich"
 
 Each library runs bench_operations.cpp. Their jobs stay alive and take turns in each cell, which is an
 operation with a size, so a ratio compares times that lie milliseconds apart. A ratio is the time of the
 fastest MPI library divided by tutti's, as the median of the turns. Only samples from the same state of the
 machine are compared: `near` if two cores exchange a cache line quickly, `far` if not, and `shared` if there
 are more ranks than cores.
+
+With --nodes, the ranks are on simulated nodes and communicate by TCP, which needs root. Intel MPI does not
+run there.
 """
 
 import contextlib
@@ -26,6 +29,7 @@ from statistics import median
 from typing import Any
 
 from measuring.data_files import add_results_option, write_results
+from measuring.hosts import SHAPE_HELP, Hosts, is_available, shape
 from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, WITHOUT_SIZE, ratio_table
 from tutti_report.command_line import BUILD, ROOT, Failure, Parser, byte_count, list_of, positive, run_script
 from tutti_report.progress import Progress
@@ -80,10 +84,40 @@ def compile_programs(options: Namespace, directory: Path) -> list[Library]:
     return libraries
 
 
+def launch(library: Library, ranks: int, hosts: Hosts | None) -> tuple[list[str | Path], dict[str, str]]:
+    """Returns the words before the program, and further variables."""
+    if hosts is None:
+        return [library.launcher, "-n", str(ranks)], {}
+    words = [*hosts.enter(1), library.launcher]
+    names, agent = ",".join(f"{hosts.name}{host}" for host in hosts.places), str(hosts.folder / "agent")
+    if Path(library.launcher).with_name("mpiexec.hydra").exists():
+        words += ["-launcher", "rsh", "-launcher-exec", agent, "-iface", "net0", "-hosts", names]
+        # MPICH would otherwise find that all nodes have the same kernel, and use shared memory.
+        variables = {
+            "FI_PROVIDER": "tcp",
+            "FI_TCP_IFACE": "net0",
+            "UCX_TLS": "tcp,self",
+            "UCX_NET_DEVICES": "net0",
+        }
+    else:
+        words += ["--host", names, "--bind-to", "none"]
+        variables = {
+            "OMPI_MCA_plm_rsh_agent": agent,
+            "PRTE_MCA_plm_ssh_agent": agent,
+            "OMPI_MCA_pml": os.environ.get("OMPI_MCA_pml", "ob1"),  # noqa: SIM112
+            "OMPI_MCA_btl": "^ofi,openib,uct",
+            "OMPI_MCA_btl_tcp_if_include": "net0",
+            "OMPI_MCA_mpi_yield_when_idle": str(int(ranks > len(os.sched_getaffinity(0)))),
+        }
+    return [*words, "-n", str(ranks)], variables
+
+
 class Job:
     """The ranks of one library. They sleep until they are given a cell."""
 
-    def __init__(self, library: Library, ranks: int, path: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(
+        self, library: Library, ranks: int, hosts: Hosts | None, path: Path, stack: contextlib.ExitStack
+    ) -> None:
         self.name = library.name
         pipes = []
         for suffix in ["out", *range(ranks)]:
@@ -91,9 +125,10 @@ class Job:
             pipes.append(descriptor := os.open(name, os.O_RDWR))
             stack.callback(os.close, descriptor)
         self._answers, *self._orders = pipes
+        words, variables = launch(library, ranks, hosts)
         self._process = subprocess.Popen(
-            [library.launcher, "-n", str(ranks), library.program, path],
-            env=os.environ | VARIABLES | library.variables,
+            [*words, library.program, path],
+            env=os.environ | VARIABLES | library.variables | variables,
             stdin=subprocess.DEVNULL,
         )
         stack.callback(self._end)
@@ -123,7 +158,7 @@ class Job:
             self._process.wait()
 
 
-def measure(options: Namespace, libraries: list[Library]) -> Times:
+def measure(options: Namespace, libraries: list[Library], hosts: Hosts | None) -> Times:
     """Each round has new processes, since the addresses of shared memory affect the times."""
     cells = list(
         dict.fromkeys(
@@ -137,7 +172,9 @@ def measure(options: Namespace, libraries: list[Library]) -> Times:
         for number in range(options.rounds):
             with progress.task("round", f"round {number + 1}"), contextlib.ExitStack() as stack:
                 folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-                jobs = [Job(each, options.ranks, folder / each.program.name, stack) for each in libraries]
+                jobs = [
+                    Job(each, options.ranks, hosts, folder / each.program.name, stack) for each in libraries
+                ]
                 for (cell, size), turn in zip(random.sample(2 * cells, 2 * len(cells)), turns):
                     for job in random.sample(jobs, len(jobs)):
                         for state, microseconds in job.measure(cell, size).items():
@@ -180,7 +217,9 @@ def read_options() -> Namespace:
     add("--bytes", type=list_of(byte_count), default=sizes, help=f"of a rank's larger buffer [{sizes}]")
     add("--cells", type=list_of(str), default=CELLS, help=f"any of {', '.join(CELLS)} [all]")
     add("--interface", choices=["c++", "c"], default="c++", help="of tutti [c++]")
-    add("--ranks", type=positive, default=2, help="[2]")
+    add("--ranks", type=positive, default=2, help="on one node [2]")
+    add("--nodes", metavar="SHAPE", type=shape, help=f"replaces --ranks; {SHAPE_HELP}")
+    add("--rate", metavar="BANDWIDTH", help="of each node's link, such as 1gbit [no limit]")
     add("--rounds", type=positive, default=5, help="each has two turns in every cell [5]")
     add_results_option(parser)
     options, others = parser.parse()
@@ -188,6 +227,10 @@ def read_options() -> Namespace:
         parser.error(f"unexpected argument '{others[0]}'")
     if unknown := [cell for cell in options.cells if cell not in CELLS]:
         parser.error(f"unknown cell '{unknown[0]}'")
+    if options.rate and not options.nodes:
+        parser.error("--rate needs --nodes")
+    if options.nodes and not is_available():
+        parser.error("simulated nodes need root, iproute2 and nftables")
     if options.ranks < 2:
         parser.error("--ranks must be at least 2")
     names = ["tutti", *(library.partition("=")[0] for library in options.mpi or [])]
@@ -198,13 +241,20 @@ def read_options() -> Namespace:
 
 def main() -> None:
     options = read_options()
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
+        hosts = stack.enter_context(Hosts(options.nodes)) if options.nodes else None
+        if hosts:
+            options.ranks = len(hosts.places)
+            if options.rate:
+                hosts.limit_links(options.rate)
         libraries = compile_programs(options, Path(directory))
         names = [library.name for library in libraries]
-        results = list(compared(measure(options, libraries), names[1:]))
+        results = list(compared(measure(options, libraries, hosts), names[1:]))
     if not results:
         raise Failure("other processes have disturbed all samples; run the benchmark on an idle machine")
     settings = {"libraries": names, "interface": options.interface, "ranks": options.ranks}
+    if options.nodes:
+        settings |= {"nodes": options.nodes, "rate": options.rate}
     write_results(options.results, settings, results)
     for state in sorted({result["state"] for result in results}):
         print(f"\nThe fastest MPI library's time divided by tutti's, in the state {state}:\n")
