@@ -31,6 +31,7 @@ struct Message {
   bool done = false;
   std::optional<Signature> opening;
   std::string mismatch;
+  std::size_t sent_bytes = 0;             ///< of a message that does not fit this receive
   std::optional<Signature> foreign;       ///< signature of the other rank, if it called another operation
   std::shared_ptr<Message> partner = {};  ///< rendezvous: matched, but not yet tested by the receiver
 };
@@ -98,7 +99,7 @@ class LoopbackHub {
     }
     if (!message.done) check_alive(other);
     if (message.foreign) throw WrongOperationError(other, *message.foreign, message.mismatch);
-    if (!message.mismatch.empty()) throw MismatchError(message.mismatch);
+    if (!message.mismatch.empty()) throw WrongSizeError(other, message.sent_bytes, message.mismatch);
     return message.done;
   }
 
@@ -211,10 +212,10 @@ class LoopbackHub {
       send.mismatch = receive.mismatch =
           fmt::format("ranks {} and {} called different operations", send.from, send.to);
     } else if (send.bytes != receive.bytes) {
-      const std::string text = fmt::format(
+      receive.sent_bytes = send.bytes;
+      receive.mismatch = fmt::format(
           "rank {} sent {} bytes where rank {} expected {}: the ranks called different operations", send.from,
           send.bytes, send.to, receive.bytes);
-      send.mismatch = receive.mismatch = text;
     } else if (send.bytes > 0) {
       std::memcpy(receive.target, send.source, send.bytes);
     }

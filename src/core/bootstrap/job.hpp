@@ -196,6 +196,9 @@ class Job : private base::NonCopyable {
   /// until MPI is finalized. Empty if nothing has to be called.
   virtual std::function<void()> poll() const { return {}; }
 
+  /// Whether the program may call MPI itself, and so wait there instead of in tutti.
+  virtual bool is_shared_with_program() const { return false; }
+
   /// Ends this process with this exit status, and with MPI all others, too. Some MPI libraries return before
   /// that.
   virtual void abort(int status) const = 0;

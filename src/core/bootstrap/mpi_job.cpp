@@ -379,8 +379,12 @@ class MpiJob final : public Job {
   std::function<void()> poll() const override {
     // MPI may transfer messages only inside its calls, even within a node, and even after their send is
     // complete.
-    if (size_ == 1 && initialized_here_ && !shares_mpi_) return {};
+    if (size_ == 1 && !is_shared_with_program()) return {};
     return advance_requests;
+  }
+
+  bool is_shared_with_program() const override {
+    return !initialized_here_ || shares_mpi_;
   }
 
   void abort(int status) const override {

@@ -25,6 +25,7 @@ Network connect_by_tcp(const Job& job, std::string& problem) {
   Network network;
   try {
     network.connections = std::make_shared<transport::TcpConnections>(job.watch());
+    if (job.is_shared_with_program()) network.connections->serve_if_neglected();
     network.transport = transport::make_tcp_transport(network.connections, job.poll());
   } catch (const Error& error) {
     problem = error.what();
@@ -122,6 +123,7 @@ Network connect_group(const Job& group, const EnclosingJob& enclosing) {
   std::unique_ptr<transport::Transport> mpi = job.make_group_transport(ranks, identity);
   if (group.has_one_node()) return {.transport = std::move(mpi), .uses_mpi = true};
   if (!all_may_use_tcp) return {.transport = std::move(mpi), .costs = enclosing.costs, .uses_mpi = true};
+  if (job.is_shared_with_program()) tcp.connections->serve_if_neglected();
   auto between = transport::make_tcp_transport(tcp.connections, job.poll());
   return {transport::make_mixed_transport(std::move(mpi), std::move(between), group.node_leader()),
           enclosing.costs, tcp.connections, true};

@@ -1,5 +1,6 @@
 #include "transport/mixed_transport.hpp"
 
+#include <algorithm>
 #include <utility>
 
 #include "transport/setup_collectives.hpp"
@@ -16,7 +17,8 @@ class MixedTransport final : public Transport {
       : within_(std::move(within)),
         between_(std::move(between)),
         node_(node),
-        nodes_(SetupCollectives(*between_, {}, timeout).allgather(node)) {}
+        nodes_(SetupCollectives(*between_, {}, timeout).allgather(node)),
+        has_neighbors_(std::ranges::count(nodes_, node) > 1) {}
 
   ~MixedTransport() override {
     for (auto& memory : take_kept_alive()) within_->keep_alive(std::move(memory));
@@ -43,11 +45,22 @@ class MixedTransport final : public Transport {
   Flows flows() const override { return between_->flows(); }
 
   RequestId send_message(UserMessage message) override {
-    has_sent_messages_ = true;
+    if (is_remote(message.peer)) return between_->send_message(std::move(message)) << 1U | 1U;
+    has_sent_within_ = true;
     return within_->send_message(std::move(message)) << 1U;
   }
 
-  std::optional<UserMessage> take_message() override { return within_->take_message(); }
+  RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    return is_remote(peer) ? between_->send_from(peer, tag, data) << 1U | 1U
+                           : Transport::send_from(peer, tag, data);
+  }
+
+  void keep_rest(RequestId id) noexcept override { owner(id).keep_rest(id >> 1U); }
+
+  std::optional<UserMessage> take_message() override {
+    std::optional<UserMessage> message = has_neighbors_ ? within_->take_message() : std::nullopt;
+    return message ? message : between_->take_message();
+  }
 
   bool is_message_arriving(Rank from) const override { return within_->is_message_arriving(from); }
 
@@ -71,15 +84,24 @@ class MixedTransport final : public Transport {
   // of the connection.
   void send_control(const ControlMessage& message) noexcept override {
     // The end must not overtake point-to-point messages, whose receivers would stop waiting for them.
-    if (message.kind == ControlMessage::Kind::closed && has_sent_messages_)
+    if (message.kind == ControlMessage::Kind::closed && has_sent_within_) {
+      between_->send_control(for_other_nodes(message));
       return within_->send_control(message);
+    }
     between_->send_control(message);
     if (message.is_failure()) within_->send_control(message);  // it must not use its communicator any more
   }
 
   std::optional<ControlMessage> receive_control() override {
-    auto message = between_->receive_control();
-    return message ? message : within_->receive_control();
+    using enum ControlMessage::Kind;
+    while (auto message = between_->receive_control()) {
+      if (message->kind != closed || is_remote(message->from) || !is_for_other_nodes(*message))
+        return message;
+    }
+    while (auto message = within_->receive_control()) {
+      if (message->kind != closed || !is_remote(message->from)) return message;
+    }
+    return std::nullopt;
   }
 
   std::unique_ptr<Transport> split(int color, int key, Seconds timeout) override {
@@ -105,6 +127,14 @@ class MixedTransport final : public Transport {
   }
 
  private:
+  /// A `closed` has no signature, so that can say that the ranks of the sender's node get another copy.
+  static ControlMessage for_other_nodes(ControlMessage closed) {
+    closed.signature.words.front() = 1;
+    return closed;
+  }
+
+  static bool is_for_other_nodes(const ControlMessage& closed) { return closed.signature.words.front() != 0; }
+
   bool is_remote(Rank peer) const { return nodes_[static_cast<std::size_t>(peer)] != node_; }
 
   Transport& owner(RequestId id) const { return (id & 1U) != 0 ? *between_ : *within_; }
@@ -112,8 +142,9 @@ class MixedTransport final : public Transport {
   std::unique_ptr<Transport> within_;
   std::unique_ptr<Transport> between_;
   Rank node_;
-  bool has_sent_messages_ = false;  ///< whether send_message() was called
-  std::vector<Rank> nodes_;         ///< the node of each rank
+  bool has_sent_within_ = false;  ///< whether `within_` has carried a point-to-point message of this rank
+  std::vector<Rank> nodes_;       ///< the node of each rank
+  bool has_neighbors_;            ///< whether other ranks are on this node
 };
 
 }  // namespace

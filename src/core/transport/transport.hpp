@@ -105,6 +105,16 @@ class WrongOperationError : public MismatchError {
   Signature found;  ///< signature of the operation that the peer called
 };
 
+/// The first message of an operation has another size than its receive.
+class WrongSizeError : public MismatchError {
+ public:
+  WrongSizeError(Rank sender, std::size_t sent, const std::string& text)
+      : MismatchError(text), peer(sender), bytes(sent) {}
+
+  Rank peer;
+  std::size_t bytes;  ///< that the peer has sent
+};
+
 /// A control message. It travels independently of operations.
 ///
 /// - `mismatch`, `peer_lost` and `timeout` broadcast the reason why an operation failed.
@@ -132,13 +142,17 @@ struct ControlMessage {
   bool is_failure() const { return kind <= Kind::timeout; }
 };
 
-/// A point-to-point message of the user's program; see tutti::send(). It owns its payload, so that no
-/// transport ever holds a buffer of the caller, who may give up at any time.
+/// A point-to-point message of the user's program; see tutti::send(). It owns its payload.
+/// A long message may arrive as several parts, so that it can be copied from the cache while more arrives.
 struct UserMessage {
   Rank peer = 0;  ///< the receiver of a message that is sent, and the sender of one that has arrived
   std::uint32_t tag = 0;
   std::size_t bytes = 0;
   std::shared_ptr<std::byte[]> data = {};
+  std::size_t bytes_before = 0;  ///< in the earlier parts of its message
+  std::size_t bytes_after = 0;   ///< in the later ones
+
+  std::size_t whole_bytes() const { return bytes_before + bytes + bytes_after; }
 };
 
 /// Returns uninitialized memory for a payload.
@@ -172,21 +186,25 @@ class Transport : private base::NonCopyable {
                          std::size_t bytes) = 0;
   /// Starts to receive exactly `bytes` bytes. `opening` is passed as in send(). If that first message belongs
   /// to another operation or has another size, nothing is written to `data`, and test() throws
-  /// WrongOperationError or MismatchError.
+  /// WrongOperationError or WrongSizeError.
   virtual RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) = 0;
 
   /// Starts to send a point-to-point message. It needs no matching receive: it completes while the peer calls
   /// take_message(), if not earlier.
   virtual RequestId send_message(UserMessage message) = 0;
 
-  /// Like send_message(), but the caller may reuse `data` as soon as this returns. A transport needs to
-  /// buffer only the part that it cannot send immediately.
-  virtual RequestId send_copy(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
+  /// Like send_message(), but the transport may use `data` itself until the send is complete or cancelled, or
+  /// until keep_rest() is called.
+  virtual RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
     return send_message(copied_message(peer, tag, data));
   }
 
-  /// Returns the next fully received point-to-point message, from any source and with any tag, or nothing if
-  /// there is none. Messages from the same sender are returned in the order in which they were sent.
+  /// Copies what send_from() has not sent yet, so that the caller may reuse its buffer.
+  virtual void keep_rest(RequestId /*id*/) noexcept {}
+
+  /// Returns the next point-to-point message that has arrived, or the next part of one, from any source and
+  /// with any tag, or nothing if there is none. Messages from the same sender are returned in the order in
+  /// which they were sent.
   virtual std::optional<UserMessage> take_message() = 0;
 
   /// Tells a trace of a point-to-point message that travels through shared memory instead.

@@ -29,8 +29,8 @@ std::string describe(const MessageCall& call, const transport::Transport& transp
 /// The point-to-point messages in one communicator; see Communicator::send(). Thread-safe.
 ///
 /// Messages within a node pass through the receiver's shm::Inbox, and all others through the transport.
-/// Neither of them matches messages or keeps a caller's buffer, because a caller can give up at any moment,
-/// by a timeout or by releasing the handle:
+/// Neither of them matches messages or knows the buffer of a receive, because a caller can give up at any
+/// moment, by a timeout or by releasing the handle:
 ///
 /// - A send that returns to its caller unfinished keeps a copy of the rest, which is still delivered.
 /// - A message counts as consumed only when the program has learned of it, from wait() or test(). If the

@@ -28,7 +28,10 @@ void Matcher::post(PostedReceive& receive) {
 }
 
 void Matcher::find_message(PostedReceive& receive) {
-  if (Message* const message = messages_.oldest(receive.from, receive.tag))
+  Message* const message = messages_.oldest(receive.from, receive.tag);
+  // An older receive may be waiting for the end of an incomplete message.
+  if (message != nullptr &&
+      (message->is_complete() || oldest_receive(message->from, message->tag) == nullptr))
     give(take_unmatched(*message), receive);
   else
     receives_.insert(receive.from, receive);
@@ -40,7 +43,7 @@ void Matcher::withdraw(PostedReceive& receive) {
   Message message = *std::exchange(receive.message, std::nullopt);
   if (!message.is_complete()) arriving_[static_cast<std::size_t>(message.from)] = nullptr;
   take_back(message, receive);
-  PostedReceive* const next = oldest_receive(message.from, message.tag);
+  PostedReceive* const next = receive_for(message.from, message.tag, message.is_complete());
   place(std::move(message), next);
 }
 
@@ -55,18 +58,18 @@ void Matcher::add(transport::UserMessage message) {
         oldest_receive(message.peer, message.tag));
 }
 
-void Matcher::add_rest(const transport::UserMessage& rest) {
-  const Message* const message = arriving(rest.peer);
-  if (message == nullptr || message->bytes - message->arrived != rest.bytes) return;
-  std::copy_n(rest.data.get(), rest.bytes, next_bytes(rest.peer));
-  note_arrived(rest.peer, rest.bytes);
+void Matcher::add_part(const transport::UserMessage& part) {
+  const Message* const message = arriving(part.peer);
+  if (message == nullptr || message->bytes - message->arrived != part.bytes + part.bytes_after) return;
+  std::copy_n(part.data.get(), part.bytes, next_bytes(part.peer));
+  note_arrived(part.peer, part.bytes);
 }
 
-void Matcher::begin(Rank from, std::uint32_t tag, std::size_t bytes) {
+void Matcher::begin(Rank from, std::uint32_t tag, std::size_t bytes, bool is_at_hand) {
   abandon(from);
   if (arriving_.size() <= static_cast<std::size_t>(from))
     arriving_.resize(static_cast<std::size_t>(from) + 1);
-  PostedReceive* const receive = oldest_receive(from, tag);
+  PostedReceive* const receive = receive_for(from, tag, is_at_hand || bytes == 0);
   const bool is_direct = receive != nullptr && may_write(*receive, bytes);
   place({from, tag, bytes, 0, next_number_++, is_direct ? nullptr : transport::allocate_payload(bytes)},
         receive);
@@ -84,7 +87,11 @@ void Matcher::note_arrived(Rank from, std::size_t bytes) {
   message->arrived += bytes;
   if (!message->is_complete()) return;
   arriving_[static_cast<std::size_t>(from)] = nullptr;
-  track(*message);
+  if (message->receive != nullptr) return track(*message);
+  if (PostedReceive* const receive = oldest_receive(from, message->tag))
+    place(take_unmatched(*message), receive);
+  else
+    messages_.insert(std::nullopt, *message);
 }
 
 void Matcher::abandon(Rank from) {
@@ -114,6 +121,11 @@ PostedReceive* Matcher::oldest_receive(Rank from, std::uint32_t tag) const {
   return named == nullptr || (any != nullptr && any->number < named->number) ? any : named;
 }
 
+PostedReceive* Matcher::receive_for(Rank from, std::uint32_t tag, bool is_complete) const {
+  PostedReceive* const oldest = oldest_receive(from, tag);
+  return oldest != nullptr && (is_complete || oldest->from) ? oldest : nullptr;
+}
+
 /// Gives a message to a waiting receive, or keeps it if that is null.
 void Matcher::place(Message message, PostedReceive* receive) {
   if (receive != nullptr) {
@@ -123,7 +135,7 @@ void Matcher::place(Message message, PostedReceive* receive) {
   message.receive = nullptr;
   Message& kept = unmatched_.emplace(message.number, std::move(message)).first->second;
   messages_.insert(kept.from, kept);
-  messages_.insert(std::nullopt, kept);
+  if (kept.is_complete()) messages_.insert(std::nullopt, kept);
   track(kept);
 }
 

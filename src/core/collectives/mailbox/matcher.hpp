@@ -92,6 +92,8 @@ class MatchIndex {
 ///
 /// A message is matched as soon as it begins to arrive, and its bytes then go straight to the buffer of the
 /// receive. A message without a receive, or with one of another size, gets memory of its own.
+///
+/// A receive from any rank waits until a message is complete, so that a slow sender does not hold it up.
 class Matcher : private base::NonCopyable {
  public:
   /// `receive` must stay in place until it was returned by take_complete(), or withdrawn.
@@ -112,11 +114,11 @@ class Matcher : private base::NonCopyable {
 
   /// Adds a whole message. If an earlier one from that rank is incomplete, its sender has given it up.
   void add(transport::UserMessage message);
-  /// Completes the message that has begun to arrive from that rank, unless it was abandoned.
-  void add_rest(const transport::UserMessage& rest);
+  /// Continues the message that has begun to arrive from that rank, unless it was abandoned.
+  void add_part(const transport::UserMessage& part);
   /// Adds a message whose bytes will follow. Messages from one rank arrive one after another. If this throws
-  /// std::bad_alloc, it can be called again.
-  void begin(Rank from, std::uint32_t tag, std::size_t bytes);
+  /// std::bad_alloc, it can be called again. `is_at_hand` says that all its bytes follow at once.
+  void begin(Rank from, std::uint32_t tag, std::size_t bytes, bool is_at_hand = false);
   /// Where the next bytes from a rank belong. Null if they are not wanted.
   std::byte* next_bytes(Rank from) const;
   void note_arrived(Rank from, std::size_t bytes);
@@ -125,6 +127,8 @@ class Matcher : private base::NonCopyable {
 
   /// Whether a receive waits for a message, or for the rest of one.
   bool is_waiting() const { return posted_ > complete_.size(); }
+
+  bool has_complete() const { return !complete_.empty(); }
 
   /// Whether a message waits for a receive.
   bool has_messages() const { return !unmatched_.empty(); }
@@ -140,6 +144,7 @@ class Matcher : private base::NonCopyable {
   }
 
   PostedReceive* oldest_receive(Rank from, std::uint32_t tag) const;
+  PostedReceive* receive_for(Rank from, std::uint32_t tag, bool is_complete) const;
   void find_message(PostedReceive& receive);
   void place(Message message, PostedReceive* receive);
   void give(Message message, PostedReceive& receive);
@@ -148,7 +153,7 @@ class Matcher : private base::NonCopyable {
 
   MatchIndex<PostedReceive> receives_;          ///< those without a message
   std::map<std::uint64_t, Message> unmatched_;  ///< by their numbers
-  MatchIndex<Message> messages_;                ///< has each of them twice: with its sender and without
+  MatchIndex<Message> messages_;                ///< with its sender, and also without if it is complete
   std::vector<Message*> arriving_;              ///< by sender; null between messages
   std::vector<PostedReceive*> complete_;
   std::size_t posted_ = 0;  ///< receives that were neither taken nor withdrawn

@@ -106,10 +106,15 @@ void Mailbox::read_transport() {
     const Rank from = taken_->peer;
     const bool is_detour = inbox_of(from) != nullptr;
     if (is_detour) read_inbox(/*empties_inbox=*/true, inbox_->capacity());
-    transport::UserMessage message = *std::exchange(taken_, std::nullopt);
     const bool is_rest = is_detour && inbox_->next_detour_is_rest(neighbor(from).member);
-    if (is_detour) inbox_->count_detour(neighbor(from).member, -1, is_rest);
-    is_rest ? matcher_.add_rest(message) : matcher_.add(std::move(message));
+    const bool is_first = !is_rest && taken_->bytes_before == 0;
+    const bool is_last = taken_->bytes_after == 0;
+    if (is_first && !is_last) matcher_.begin(from, taken_->tag, taken_->whole_bytes());
+    transport::UserMessage message = *std::exchange(taken_, std::nullopt);
+    if (is_detour && is_last) inbox_->count_detour(neighbor(from).member, -1, is_rest);
+    is_first&& is_last ? matcher_.add(std::move(message)) : matcher_.add_part(message);
+    // Looking for more would delay the caller.
+    if (matcher_.has_complete() && !matcher_.is_waiting()) return;
   }
 }
 
@@ -121,7 +126,7 @@ bool Mailbox::read_inbox(bool empties_inbox, std::uint32_t most_parts) {
     const Rank from = node_ranks_[part->sender];
     const std::size_t bytes = part->bytes;
     if (part->is_first) {
-      matcher_.begin(from, part->tag, part->message_bytes);
+      matcher_.begin(from, part->tag, part->message_bytes, bytes == part->message_bytes);
       transport().note_message_beside(from, part->message_bytes, /*is_send=*/false);
     }
     inbox_->take(*part, matcher_.next_bytes(from));

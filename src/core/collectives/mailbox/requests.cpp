@@ -170,21 +170,15 @@ void Mailbox::check_peer(MessageRequest& request, Seconds now,
     base::fail<PeerLostError>("{}: the communicator was aborted", describe(request.call, transport()));
   // Asking the detector takes system calls, which a request that completes soon is spared.
   if (!request.first_check) return static_cast<void>(request.first_check = now);
-  const Message* message = nullptr;
-  if (!request.call.is_send) {
-    const auto& receive = static_cast<ReceiveRequest&>(request);
-    if (receive.is_complete()) return;
-    if (receive.message) message = &*receive.message;
-  }
-  const std::optional<Rank> peer = message != nullptr ? message->from : request.call.peer;
+  const auto* const receive = request.call.is_send ? nullptr : static_cast<ReceiveRequest*>(&request);
+  if (receive != nullptr && receive->is_complete()) return;
+  const std::optional<Rank> peer = request.call.peer;
   const auto [silence, is_new] = silences.try_emplace(peer);
   if (is_new) silence->second = detector_.silence_of(peer);
   if (silence->second.empty()) return request.gone_since.reset();
   if (!request.gone_since) request.gone_since = now;
   if (now - *request.gone_since <= grace_after_loss) return;
-  if (message != nullptr) matcher_.abandon(*peer);
-  if (peer != request.call.peer)
-    return request.gone_since.reset();  // it can still get another rank's message
+  if (receive != nullptr && receive->message) matcher_.abandon(receive->message->from);
   base::fail<PeerLostError>("{}: {}", describe(request.call, transport()), silence->second);
 }
 

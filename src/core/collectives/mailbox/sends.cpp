@@ -36,7 +36,8 @@ std::shared_ptr<Awaitable> Mailbox::start_send(const MessageCall& call, std::spa
     request = begin_send(call, data);
     if (!request) return nullptr;
     request->mailbox_owner = shared_from_this();
-    if (!request->is_finished && !request->transfer) send_while_receiver_follows(*request);
+    if (!request->is_finished)
+      request->transfer ? leave_behind(*request) : send_while_receiver_follows(*request);
   }
   if (!request->is_finished) progress_->hand_over();
   return request;
@@ -63,16 +64,23 @@ std::shared_ptr<SendRequest> Mailbox::begin_send(const MessageCall& call, std::s
     }
   });
   if (!error && !request_id && message.is_sent()) return nullptr;
-  auto request = std::make_shared<SendRequest>(*this, call);
-  request->transfer = request_id;
-  request->message = message;
-  open(*request);
-  if (error)
-    give_up(*request, std::move(error));
-  else if (request_id)
-    transfers_.push_back(request);
-  else
-    queues_[to].push_back(request);
+  std::shared_ptr<SendRequest> request;
+  try {
+    request = std::make_shared<SendRequest>(*this, call);
+    request->transfer = request_id;
+    request->message = message;
+    open(*request);
+    if (error)
+      give_up(*request, std::move(error));
+    else if (request_id)
+      transfers_.push_back(request);
+    else
+      queues_[to].push_back(request);
+  } catch (const std::bad_alloc&) {
+    if (request && request->index) remove(*request);
+    if (request_id) transport().keep_rest(*request_id);
+    throw;
+  }
   return request;
 }
 
@@ -92,8 +100,7 @@ void Mailbox::send_while_receiver_follows(SendRequest& request) {
 
 /// Makes sure that an open send is delivered although its caller returns, and may never call tutti again.
 void Mailbox::leave_behind(SendRequest& request) {
-  if (request.transfer) return;
-  if (progress_->has_thread())
+  if (request.transfer || progress_->has_thread())
     keep_rest(request);
   else
     divert(*request.call.peer);
@@ -102,6 +109,7 @@ void Mailbox::leave_behind(SendRequest& request) {
 /// Copies the unsent end of a message out of the caller's buffer. If there is no memory for it, the send
 /// fails, and this returns false.
 bool Mailbox::keep_rest(SendRequest& request) {
+  if (request.transfer) transport().keep_rest(*request.transfer);
   std::span<const std::byte>& rest = request.message.rest;
   if (request.storage || rest.empty()) return true;
   const std::exception_ptr error = progress_->error_of([&] {
@@ -124,14 +132,14 @@ bool Mailbox::put(Rank to, shm::Outgoing& message) {
   return true;
 }
 
-/// Passes the rest of a message to the transport, which copies what it cannot send at once.
+/// Passes the rest of a message to the transport, which may go on using its memory.
 transport::RequestId Mailbox::transfer(Rank to, shm::Outgoing& message) {
   shm::Inbox* const inbox = inbox_of(to);
   const bool is_rest = message.has_begun;
   // The detour is counted first, so that the counters are never negative.
   if (inbox != nullptr) inbox->count_detour(node_->rank(), 1, is_rest);
   try {
-    const transport::RequestId id = transport().send_copy(to, message.tag, message.rest);
+    const transport::RequestId id = transport().send_from(to, message.tag, message.rest);
     message = {.has_begun = true};
     if (inbox != nullptr) inbox->wake_sleepers();
     return id;
@@ -148,6 +156,7 @@ void Mailbox::divert(Rank to) {
     if (!request->index) continue;
     const std::exception_ptr error = progress_->error_of([&] {
       request->transfer = transfer(to, request->message);
+      transport().keep_rest(*request->transfer);
       transfers_.push_back(request);
     });
     request->storage.reset();

@@ -1,6 +1,8 @@
 #include "transport/mpi/message_channel.hpp"
 
 #include <algorithm>
+#include <array>
+#include <cstddef>
 #include <utility>
 
 #include "base/error.hpp"
@@ -21,6 +23,13 @@ struct MessageChannel::Transfer {
     std::uint64_t identity = 0;
     std::uint64_t tag = 0;
     std::uint64_t bytes = 0;
+    std::array<std::byte, 1000> short_payload = {};  ///< only its used part is sent
+
+    bool has_payload() const { return bytes <= short_payload.size(); }
+
+    int sent_bytes() const {
+      return static_cast<int>(offsetof(Header, short_payload) + (has_payload() ? bytes : 0));
+    }
   };
 
   Header header;
@@ -52,9 +61,11 @@ std::shared_ptr<MessageChannel::Transfer> MessageChannel::send(std::uint64_t ide
   const Transfer::Header header{identity, message.tag, message.bytes};
   Transfer& transfer =
       *outgoing_.emplace_back(std::make_shared<Transfer>(Transfer{header, std::move(message)}));
+  if (header.has_payload())
+    std::copy_n(transfer.message.data.get(), header.bytes, transfer.header.short_payload.data());
   MPI_Request request = MPI_REQUEST_NULL;
-  mpi_check(MPI_Isend(&transfer.header, sizeof header, MPI_BYTE, transfer.message.peer, header_tag, comm_,
-                      &request),
+  mpi_check(MPI_Isend(&transfer.header, header.sent_bytes(), MPI_BYTE, transfer.message.peer, header_tag,
+                      comm_, &request),
             "MPI_Isend");
   transfer.requests.push_back(request);
   ++sent_counts_[static_cast<std::size_t>(transfer.message.peer)];
@@ -64,6 +75,10 @@ std::shared_ptr<MessageChannel::Transfer> MessageChannel::send(std::uint64_t ide
 
 void MessageChannel::start_payload(Transfer& transfer, bool is_receive) {
   const UserMessage& message = transfer.message;
+  if (transfer.header.has_payload()) {
+    if (is_receive) std::copy_n(transfer.header.short_payload.data(), message.bytes, message.data.get());
+    return;
+  }
   for (std::size_t offset = 0; offset < message.bytes; offset += payload_part_bytes) {
     std::byte* const part = message.data.get() + offset;
     const auto bytes = static_cast<int>(std::min(message.bytes - offset, payload_part_bytes));

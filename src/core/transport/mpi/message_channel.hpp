@@ -22,8 +22,9 @@ namespace tutti::transport {
 /// It has an MPI communicator of its own, which is never freed. A message may still be on its way when its
 /// receiver ends a communicator, and MPI would hand it to the next one that gets the same context number.
 ///
-/// A message is a header, followed by its payload under another tag. The receiver probes for headers, and
-/// posts the receives of their payloads in the same order, which is the order in which MPI matches them.
+/// A message is a header, which includes a short payload. A longer one follows under another tag. The
+/// receiver probes for headers, and posts the receives of their payloads in the same order, which is the
+/// order in which MPI matches them.
 class MessageChannel : private base::NonCopyable {
  public:
   struct Transfer;

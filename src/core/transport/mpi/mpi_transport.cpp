@@ -410,7 +410,8 @@ class MpiTransport final : public Transport {
       throw WrongOperationError(posted.peer, found.signature,
                                 fmt::format("{} called another operation", describe(posted.peer)));
     }
-    if (found.bytes != expected.bytes) throw_size_mismatch(posted.peer, found.bytes, expected.bytes);
+    if (found.bytes != expected.bytes)
+      throw WrongSizeError(posted.peer, found.bytes, size_mismatch(posted.peer, found.bytes, expected.bytes));
     if (posted.bytes > inline_bytes) {
       start_payload(posted);
     } else if (posted.bytes > 0) {
@@ -432,7 +433,8 @@ class MpiTransport final : public Transport {
     if (code == MPI_SUCCESS) return done != 0;
     int error_class = 0;
     MPI_Error_class(code, &error_class);
-    if (error_class == MPI_ERR_TRUNCATE) throw_size_mismatch(posted.peer, "more", posted.bytes);
+    if (error_class == MPI_ERR_TRUNCATE)
+      throw MismatchError(size_mismatch(posted.peer, "more", posted.bytes));
     throw_peer_lost(posted.peer, "MPI_Test", code);
   }
 
@@ -444,14 +446,15 @@ class MpiTransport final : public Transport {
     if (posted.is_receive) {
       int bytes = 0;
       MPI_Get_count(&status, MPI_BYTE, &bytes);
-      if (std::cmp_not_equal(bytes, expected)) throw_size_mismatch(posted.peer, bytes, expected);
+      if (std::cmp_not_equal(bytes, expected))
+        throw MismatchError(size_mismatch(posted.peer, bytes, expected));
     }
     return true;
   }
 
   template <class Found>
-  [[noreturn]] void throw_size_mismatch(Rank peer, const Found& found, std::size_t expected) const {
-    base::fail<MismatchError>(
+  std::string size_mismatch(Rank peer, const Found& found, std::size_t expected) const {
+    return fmt::format(
         "{} sent {} bytes where rank {} expected {}: "
         "call the same operations with the same counts on every rank",
         describe(peer), found, rank_, expected);

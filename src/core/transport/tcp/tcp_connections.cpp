@@ -1,16 +1,13 @@
+// The part of TcpConnections that opens and closes connections, and tells of failures.
 #include "transport/tcp/tcp_connections.hpp"
 
 #include <fmt/ranges.h>
-#include <poll.h>
 #include <sys/epoll.h>
 
 #include <algorithm>
-#include <array>
-#include <bit>
 #include <cerrno>
 #include <cstring>
 #include <mutex>
-#include <thread>
 #include <utility>
 
 #include "base/error.hpp"
@@ -18,35 +15,10 @@
 namespace tutti::transport {
 namespace {
 
-/// Limit for the size of a message. Longer ones are sent in parts.
-constexpr std::uint64_t max_frame_bytes = std::uint64_t{1} << 40U;
-
-/// Size of the buffer of each connection. Longer payloads are received without it.
-constexpr std::size_t buffer_bytes = 16 << 10;
-
-/// Every eighth call of test() receives from all processes. The other calls only receive from the peer of the
-/// tested message.
-constexpr std::uint32_t tests_between_advances = 8;
-
 /// The flows to each peer on a long link.
 constexpr std::uint8_t long_link_flows = 16;
 
-/// How long a receiver waits for the sender to connect before it tries itself. The sender may have left, or
-/// may be unable to reach a receiver behind NAT.
-constexpr Seconds receiver_connect_delay{0.2};
-
-/// Memory budget for a process's outgoing rings, divided among the ranks of its machine.
-constexpr std::size_t all_rings_bytes = 4 << 20;
-
-/// How long a sender waits for room in a pipe before it copies the rest of its message.
-constexpr Seconds pipe_spin_timeout{50e-6};
-
-/// See Peer::gone_deadline.
-constexpr Seconds linger_timeout{2};
-
-/// Control messages and announcements for communicators that no longer exist are never used, so only the
-/// newest ones are kept.
-constexpr std::size_t max_control_messages = 10'000;
+/// Announcements for communicators that no longer exist are never used, so only the newest are kept.
 constexpr std::size_t max_announcements = 1000;
 
 /// What is relayed through the ProcessWatch or sent as a `failure`, followed by the text of a control
@@ -62,29 +34,6 @@ struct Relayed {
     return std::string(reinterpret_cast<const char*>(this), sizeof *this).append(text);
   }
 };
-
-bool header_matches(const TcpConnections::Header& expected, const TcpConnections::Header& found) {
-  return found.bytes == expected.bytes && found.kind == expected.kind &&
-         found.signature == expected.signature;
-}
-
-/// Whether a message belongs to a call of the program.
-bool carries_data(const TcpConnections::Header& header) {
-  using Kind = TcpConnections::Kind;
-  return header.kind == Kind::payload || header.kind == Kind::opening || header.kind == Kind::user;
-}
-
-auto has_key(std::uint64_t key) {
-  return [key](const TcpConnections::Handle& message) { return message->header.key == key; };
-}
-
-/// Returns a control message that owns its text.
-TcpConnections::Message control_message(Rank peer, TcpConnections::Header header, std::string_view text) {
-  header.bytes = text.size();
-  const auto memory = allocate_payload(text.size());
-  std::ranges::copy(std::as_bytes(std::span(text)), memory.get());
-  return {.peer = peer, .header = header, .data = memory.get(), .own = memory};
-}
 
 }  // namespace
 
@@ -171,72 +120,6 @@ std::uint8_t TcpConnections::usable_number(Rank peer, std::uint8_t number) const
   return number == 0 || connector_.is_local(peer) ? 0 : number;
 }
 
-bool TcpConnections::is_on_this_machine(Rank peer) const {
-  return connector_.contact(peer).machine == connector_.contact(rank()).machine;
-}
-
-void TcpConnections::use_shared_memory(std::uint64_t limit) {
-  std::size_t neighbors = 0;
-  for (Rank peer = 0; peer < size(); ++peer) neighbors += is_on_this_machine(peer) ? 1U : 0U;
-  const std::scoped_lock lock(connector_.mutex());
-  ring_bytes_ =
-      std::clamp(std::bit_floor(all_rings_bytes / neighbors), Pipe::min_ring_bytes, Pipe::max_ring_bytes);
-  shared_limit_ = limit;
-}
-
-void TcpConnections::offer_pipe(Connection& connection) {
-  const bool may_offer = ring_bytes_ > 0 && rank() <= connection.peer;
-  if (!may_offer || connection.has_offered) return;
-  connection.has_offered = true;
-  if (is_on_this_machine(connection.peer)) connection.pipe = Pipe::create(ring_bytes_, shared_limit_);
-  if (!connection.pipe) return;
-  const std::string_view offer(reinterpret_cast<const char*>(&connection.pipe->offer()), sizeof(Pipe::Offer));
-  connection.sending.push_back(
-      std::make_shared<Message>(control_message(connection.peer, {.kind = Kind::offer}, offer)));
-}
-
-/// Step 2 of the move to a pipe. If the offer is invalid or cannot be opened, the connection stays on TCP.
-void TcpConnections::handle_offer(Connection& connection, const Message& message) {
-  Pipe::Offer offer;
-  const bool may_offer = connection.peer < rank() && !connection.pipe && is_on_this_machine(connection.peer);
-  if (!may_offer || message.header.bytes != sizeof offer) return;
-  std::memcpy(&offer, message.data, sizeof offer);
-  connection.pipe = Pipe::open(offer);
-  if (connection.pipe) send_moved(connection);
-}
-
-/// The peer writes to the pipe from now on. The rank that made the offer follows suit (step 3).
-void TcpConnections::handle_moved(Connection& connection) {
-  if (!connection.pipe || connection.reads_pipe) return;
-  connection.reads_pipe = true;
-  connection.unread = {};  // only wake-ups follow
-  connection.pipe->withdraw_offer();
-  if (rank() < connection.peer) send_moved(connection);
-}
-
-void TcpConnections::send_moved(Connection& connection) {
-  connection.sending.push_back(
-      std::make_shared<Message>(Message{.peer = connection.peer, .header = {.kind = Kind::moved}}));
-  send_some(connection);
-}
-
-/// Returns the number of bytes read. If the pipe is empty, first drains the wakeup bytes from the socket,
-/// which also detects EOF. The pipe is read afterwards, since the peer may have written to it just before
-/// exiting.
-std::size_t TcpConnections::read_pipe(Connection& connection, std::span<std::byte> bytes) {
-  if (!connection.pipe->has_input()) {
-    std::array<std::byte, 64> wake_ups{};
-    connection.stream->read(wake_ups);
-  }
-  const std::size_t count = connection.pipe->read(bytes);
-  if (count > 0) wake_peer(connection);  // it may wait for room
-  return count;
-}
-
-void TcpConnections::wake_peer(Connection& connection) {
-  if (connection.writes_pipe && connection.pipe->must_wake()) connection.stream->send("!");
-}
-
 TcpConnections::Connection& TcpConnections::connection_to(Rank peer, std::uint8_t number) {
   auto& connections = at(peer).connections;
   if (connections.size() <= number) connections.resize(number + 1U);
@@ -300,6 +183,7 @@ void TcpConnections::unreachable(Rank peer, std::uint8_t number, net::Dial::Fail
 void TcpConnections::serve(net::Poller& poller) {
   const bool is_due = poller.now() >= next_check_;
   if (is_due) next_check_ = poller.now() + watch_->interval();
+  if (serves_if_neglected_) serve_messages(poller);
   for (const Connection* const connection : connected_) {
     if (connection->has_ended || connector_.is_local(connection->peer)) continue;
     poller.wake_at(next_check_);
@@ -325,6 +209,13 @@ bool TcpConnections::receive_relayed(std::string_view bytes) {
   add_to_inbox(
       std::make_shared<Message>(control_message(relayed.from, relayed.header, bytes.substr(sizeof relayed))));
   return true;
+}
+
+TcpConnections::Message TcpConnections::control_message(Rank peer, Header header, std::string_view text) {
+  header.bytes = text.size();
+  const auto memory = allocate_payload(text.size());
+  std::ranges::copy(std::as_bytes(std::span(text)), memory.get());
+  return {.peer = peer, .header = header, .data = memory.get(), .own = memory};
 }
 
 void TcpConnections::send_control(Rank peer, const Header& header, const std::string& text) {
@@ -380,6 +271,17 @@ bool TcpConnections::is_gone(Rank number) {
   return peer.gone_deadline && base::SteadyClock().now() >= *peer.gone_deadline;
 }
 
+/// Stops using a connection that has ended, and finds out what that means.
+void TcpConnections::disconnect(Connection& connection) {
+  connection.has_ended = true;
+  epoll_ctl(events_.number(), EPOLL_CTL_DEL, connection.stream->socket().descriptor(), nullptr);
+  Peer& peer = at(connection.peer);
+  if (peer.goodbyes == 0 && connection.is_confirmed)
+    watch_->connection_lost(connection.peer, connection.stream->end());
+  // The ProcessWatch takes that time itself to explain a reset.
+  if (!peer.gone_deadline) peer.gone_deadline = base::SteadyClock().now() + 2 * linger_timeout;
+}
+
 /// Receives all that has arrived from a process.
 void TcpConnections::drain(Rank peer) {
   for (const auto& connection : at(peer).connections) {
@@ -432,377 +334,6 @@ void TcpConnections::throw_lost(Rank gone) {
   std::ranges::transform(named, parts.begin(), describe);
   base::fail<PeerLostError>("{}{}", fmt::join(parts, "; "),
                             more > 0 ? fmt::format("; {} more ranks are lost", more) : "");
-}
-
-void TcpConnections::Message::detach() {
-  auto memory = allocate_payload(header.bytes);
-  std::copy_n(data, header.bytes, memory.get());
-  own = std::move(memory);
-  data = own.get();
-}
-
-TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, const void* data,
-                                            std::uint8_t number, std::shared_ptr<std::byte[]> owner) {
-  const std::scoped_lock lock(connector_.mutex());
-  Connection& connection = connection_to(peer, usable_number(peer, number));
-  // The cast allows sends and receives to share one type. Nothing writes to the buffers of sends.
-  auto* const from = static_cast<std::byte*>(const_cast<void*>(data));
-  auto message = std::make_shared<Message>(Message{.peer = peer,
-                                                   .connection = connection.number,
-                                                   .header = header,
-                                                   .data = from,
-                                                   .own = std::move(owner)});
-  // test() reports this. Throwing here would leave the caller's earlier receives posted.
-  if (is_gone(peer)) return message;
-  if (carries_data(header)) offer_pipe(connection);
-  connection.sending.push_back(message);
-  request_connection(connection, Seconds(0));
-  send_some(connection);
-  return message;
-}
-
-TcpConnections::Handle TcpConnections::send_copy(Rank peer, const Header& header, const std::byte* data) {
-  // Allocated first, because half a message cannot be taken back. Pages that are not written cost nothing.
-  auto copy = allocate_payload(header.bytes);
-  const std::scoped_lock lock(connector_.mutex());
-  Handle message = send(peer, header, data);
-  Connection& connection = connection_to(peer, message->connection);
-  const auto is_next = [&] { return !connection.sending.empty() && connection.sending.front() == message; };
-  // While the receiver empties a pipe, waiting for room is faster than copying.
-  const base::SteadyClock clock;
-  for (Seconds moved = clock.now();
-       connection.writes_pipe && is_next() && clock.now() - moved < pipe_spin_timeout;) {
-    const std::size_t before = connection.sent;
-    send_some(connection);
-    if (connection.sent != before) moved = clock.now();
-  }
-  const bool is_fully_written = message->end != 0;
-  if (!is_fully_written) {
-    const std::size_t sent = is_next() ? connection.sent - std::min(connection.sent, sizeof header) : 0;
-    std::copy(data + sent, data + header.bytes, copy.get() + sent);
-    message->own = std::move(copy);
-  }
-  message->data = message->own.get();
-  return message;
-}
-
-TcpConnections::Handle TcpConnections::receive(Rank peer, const Header& expected, void* data,
-                                               std::uint8_t number) {
-  auto message = std::make_shared<Message>(Message{.peer = peer,
-                                                   .connection = usable_number(peer, number),
-                                                   .header = expected,
-                                                   .data = static_cast<std::byte*>(data)});
-  const std::scoped_lock lock(connector_.mutex());
-  Peer& sender = at(peer);
-  const auto found = std::ranges::find_if(sender.unexpected, has_key(expected.key));
-  if (found != sender.unexpected.end() && (*found)->is_complete) {
-    deliver(**found, *message);
-    sender.unexpected.erase(found);
-  } else {
-    request_connection(connection_to(peer, 0), receiver_connect_delay);
-    request_connection(connection_to(peer, message->connection), receiver_connect_delay);
-    sender.expected.push_back(message);  // if the message is arriving, end_message() finds this receive
-  }
-  return message;
-}
-
-/// Completes a receive with a message that was stored.
-void TcpConnections::deliver(const Message& arrived, Message& receive) {
-  if (!header_matches(receive.header, arrived.header))
-    receive.other = arrived.header;
-  else if (receive.header.bytes > 0)
-    std::memcpy(receive.data, arrived.data, receive.header.bytes);
-  receive.is_complete = true;
-}
-
-/// Whether the kernel has transmitted a message that was written to the socket.
-///
-/// A point-to-point message is complete only then. Its sender may exit next, while the receiver is busy for
-/// long, and the first byte that reaches the closed socket makes the kernel drop all that it still holds.
-bool TcpConnections::has_left_socket(const Message& message) {
-  if (message.end == 0) return false;
-  const net::Stream& stream = *connection_to(message.peer, message.connection).stream;
-  const std::optional<std::size_t> unsent = stream.socket().unsent_bytes();
-  return unsent && *unsent <= stream.written() - message.end;
-}
-
-bool TcpConnections::test(const Handle& message) {
-  const std::scoped_lock lock(connector_.mutex());
-  if (!message->is_complete) message->is_complete = has_left_socket(*message);
-  if (message->is_complete) return true;
-  // Usually this only serves the connection of the message. Sometimes it serves all, because the peer may
-  // be waiting for another rank, which waits for this one.
-  if (++tests_ % tests_between_advances == 0) {
-    advance();
-  } else {
-    Connection& connection = connection_to(message->peer, message->connection);
-    receive_some(connection);
-    send_some(connection);
-  }
-  if (message->is_complete) return true;
-  if (!is_gone(message->peer)) return false;
-  drain(message->peer);
-  // The peer may have taken it just now, and left.
-  if (!message->is_complete && !has_left_socket(*message)) throw_lost(message->peer);
-  message->is_complete = true;
-  return true;
-}
-
-std::uint64_t TcpConnections::arriving_bytes(std::uint64_t first_key, std::uint64_t last_key) const {
-  const auto counts = [&](const Handle& message) {
-    const Header& header = message->header;
-    const bool is_of_collective = header.kind == Kind::payload || header.kind == Kind::opening;
-    return is_of_collective && header.key >= first_key && header.key < last_key;
-  };
-  const std::scoped_lock lock(connector_.mutex());
-  std::uint64_t bytes = 0;
-  for (const Connection* const connection : connected_) {
-    if (connection->arriving && counts(connection->arriving)) bytes += connection->received;
-  }
-  for (const Peer& peer : peers_) {
-    for (const Handle& message : peer.unexpected) {
-      if (message->is_complete && counts(message)) bytes += message->header.bytes;
-    }
-  }
-  return bytes;
-}
-
-void TcpConnections::cancel(const Handle& message) {
-  const std::scoped_lock lock(connector_.mutex());
-  Peer& peer = at(message->peer);
-  peer.expected.remove(message);
-  if (message->connection >= peer.connections.size() || !peer.connections[message->connection]) return;
-  Connection& connection = *peer.connections[message->connection];
-  // The rest of a message that is on its way must be transferred, but not from or to the caller's buffer.
-  const bool is_being_sent = connection.sent > 0 && connection.sending.front() == message;
-  if (is_being_sent || connection.arriving == message) {
-    if (!message->own) message->detach();
-    return;
-  }
-  std::erase(connection.sending, message);
-  if (connection.is_full && connection.sending.empty()) watch_output(connection, false);
-}
-
-TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
-  const std::scoped_lock lock(connector_.mutex());
-  advance();
-  const auto found = std::ranges::find_if(inbox_, [&](const Handle& message) {
-    return message->header.key == key && message->header.kind == kind;
-  });
-  if (found == inbox_.end()) return nullptr;
-  Handle message = std::move(*found);
-  inbox_.erase(found);
-  return message;
-}
-
-void TcpConnections::advance() {
-  const std::scoped_lock lock(connector_.mutex());
-  std::array<epoll_event, 32> ready{};
-  const int count = epoll_wait(events_.number(), ready.data(), ready.size(), 0);
-  for (int i = 0; i < count; ++i)
-    receive_some(*static_cast<Connection*>(ready[static_cast<std::size_t>(i)].data.ptr));
-  for (Connection* const connection : connected_) {
-    if (connection->has_input()) receive_some(*connection);
-    if (!connection->sending.empty()) send_some(*connection);
-  }
-}
-
-void TcpConnections::send_some(Connection& connection) {
-  while (!connection.sending.empty() && connection.is_open()) {
-    Message& message = *connection.sending.front();
-    net::Stream& stream = *connection.stream;
-    const auto header = std::as_bytes(std::span(&message.header, 1));
-    const std::size_t total = header.size() + message.header.bytes;
-    std::size_t count = 0;
-    if (connection.sent < total) {
-      const std::size_t header_sent = std::min(header.size(), connection.sent);
-      const auto payload =
-          std::span(message.data, message.header.bytes).subspan(connection.sent - header_sent);
-      count = connection.writes_pipe ? connection.pipe->write(header.subspan(header_sent), payload)
-                                     : stream.write(header.subspan(header_sent), payload);
-      connection.sent += count;
-      if (count > 0) wake_peer(connection);
-    }
-    const bool is_sent = connection.sent == total && (stream.flush() || connection.writes_pipe);
-    if (stream.is_broken()) {
-      // receive_some() reports this after it has received all that the process had sent.
-      connection.sending.clear();
-      connection.sent = 0;
-      return watch_output(connection, false);
-    }
-    watch_output(connection, !is_sent && count == 0);
-    if (connection.is_full) return;
-    if (!is_sent) continue;
-    message.end = stream.written();
-    if (carries_data(message.header)) connection.data_end = message.end;
-    if (message.header.kind == Kind::moved) connection.writes_pipe = true;
-    message.is_complete = message.header.kind != Kind::user;  // see has_left_socket()
-    connection.sending.pop_front();
-    connection.sent = 0;
-  }
-}
-
-/// Sets the epoll events for which wait() returns. Incoming data is always one of them.
-void TcpConnections::watch_output(Connection& connection, bool is_full) {
-  if (std::exchange(connection.is_full, is_full) == is_full || connection.writes_pipe) return;
-  epoll_event event{.events = EPOLLIN | (is_full ? EPOLLOUT : 0U), .data = {.ptr = &connection}};
-  epoll_ctl(events_.number(), EPOLL_CTL_MOD, connection.stream->socket().descriptor(), &event);
-}
-
-/// Sets the sleep flag of every pipe. Returns false if one is already readable or writable.
-bool TcpConnections::may_sleep() {
-  const std::scoped_lock lock(connector_.mutex());
-  return std::ranges::all_of(connected_, [](Connection* connection) {
-    return connection->has_ended || !connection->reads_pipe ||
-           connection->pipe->prepare_sleep(connection->writes_pipe && connection->is_full);
-  });
-}
-
-void TcpConnections::wait(Seconds timeout) {
-  if (!may_sleep()) return std::this_thread::yield();
-  pollfd watched{.fd = events_.number(), .events = POLLIN, .revents = 0};
-  const auto nanoseconds = static_cast<long>(timeout.count() * 1e9);
-  const timespec limit{.tv_sec = nanoseconds / 1'000'000'000, .tv_nsec = nanoseconds % 1'000'000'000};
-  ppoll(&watched, 1, &limit, nullptr);
-}
-
-/// Stops using a connection that has ended, and finds out what that means.
-void TcpConnections::disconnect(Connection& connection) {
-  connection.has_ended = true;
-  epoll_ctl(events_.number(), EPOLL_CTL_DEL, connection.stream->socket().descriptor(), nullptr);
-  Peer& peer = at(connection.peer);
-  if (peer.goodbyes == 0 && connection.is_confirmed)
-    watch_->connection_lost(connection.peer, connection.stream->end());
-  // The ProcessWatch takes that time itself to explain a reset.
-  if (!peer.gone_deadline) peer.gone_deadline = base::SteadyClock().now() + 2 * linger_timeout;
-}
-
-/// Receives until a message is complete, or no more data has arrived. The caller can then post the next
-/// receive, so that the payload of the next message need not be stored. But it leaves nothing in the stream,
-/// where wait() would not see it.
-void TcpConnections::receive_some(Connection& connection) {
-  for (bool has_more = true; has_more && connection.is_open();) {
-    // A whole header is unread only after process_unread() has thrown. read() needs room in the buffer.
-    if (connection.unread.size() >= sizeof(Header) && process_unread(connection)) return;
-    if (connection.has_ended) return;
-    has_more = read(connection);
-    if (process_unread(connection)) has_more = false;
-    has_more = has_more || connection.stream->has_input();
-  }
-}
-
-/// Reads data that has arrived. Returns false if the socket has no more at the moment.
-bool TcpConnections::read(Connection& connection) {
-  const std::size_t missing =
-      connection.arriving ? connection.arriving->header.bytes - connection.received : 0;
-  // A long payload is received without a copy. At this point, all data before it was processed.
-  const bool is_direct = missing >= buffer_bytes;
-  std::span<std::byte> to;
-  if (is_direct) {
-    to = {connection.arriving->data + connection.received, missing};
-  } else {
-    connection.buffer.resize(buffer_bytes);
-    std::ranges::copy(connection.unread, connection.buffer.begin());
-    connection.unread = std::span(connection.buffer).first(connection.unread.size());
-    to = std::span(connection.buffer).subspan(connection.unread.size());
-  }
-  const std::size_t bytes = connection.reads_pipe ? read_pipe(connection, to) : connection.stream->read(to);
-  // EOF on the socket counts only once the pipe is empty.
-  const bool has_pipe_data = connection.reads_pipe && (bytes > 0 || connection.pipe->has_input());
-  if (connection.stream->end() != net::Stream::End::none && !has_pipe_data) disconnect(connection);
-  if (bytes == 0) return false;
-  connection.is_confirmed = true;
-  if (is_direct)
-    connection.received += bytes;
-  else
-    connection.unread = std::span(connection.buffer).first(connection.unread.size() + bytes);
-  return bytes == to.size() || connection.reads_pipe;
-}
-
-/// Assigns the data that was read to messages. Returns whether one is complete.
-bool TcpConnections::process_unread(Connection& connection) {
-  for (bool ends_message = false;; ends_message = true) {
-    if (!connection.arriving) {
-      Header header;
-      if (connection.unread.size() < sizeof header) return ends_message;
-      std::memcpy(&header, connection.unread.data(), sizeof header);
-      // A process of this group does not send such messages, so the connection cannot be used any more.
-      if (header.bytes > max_frame_bytes || header.kind > Kind::failure) {
-        connection.stream->reject();
-        disconnect(connection);
-        return false;
-      }
-      begin_message(connection, header);
-      // Only now, since there may be no memory for the payload.
-      connection.unread = connection.unread.subspan(sizeof header);
-    }
-    const std::size_t missing = connection.arriving->header.bytes - connection.received;
-    const auto part = connection.unread.first(std::min(missing, connection.unread.size()));
-    std::ranges::copy(part, connection.arriving->data + connection.received);
-    connection.unread = connection.unread.subspan(part.size());
-    connection.received += part.size();
-    if (part.size() < missing) return ends_message;
-    end_message(connection);
-  }
-}
-
-/// Finds the memory for the payload of a message whose header has arrived.
-void TcpConnections::begin_message(Connection& connection, const Header& header) {
-  Peer& peer = at(connection.peer);
-  const bool is_payload = header.kind == Kind::payload || header.kind == Kind::opening;
-  const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
-  if (is_payload && found != peer.expected.end() && header_matches((*found)->header, header)) {
-    connection.arriving = *found;
-    connection.arriving->connection = connection.number;
-    peer.expected.erase(found);
-    return;
-  }
-  const auto memory = is_payload ? allocate_early_(header.bytes) : allocate_payload(header.bytes);
-  connection.arriving = std::make_shared<Message>(Message{.peer = connection.peer,
-                                                          .connection = connection.number,
-                                                          .header = header,
-                                                          .data = memory.get(),
-                                                          .own = memory});
-  if (is_payload) peer.unexpected.push_back(connection.arriving);
-}
-
-void TcpConnections::end_message(Connection& connection) {
-  Peer& peer = at(connection.peer);
-  const Handle message = std::exchange(connection.arriving, nullptr);
-  const Header& header = message->header;
-  connection.received = 0;
-  message->is_complete = true;
-  if (header.kind == Kind::goodbye) {
-    ++peer.goodbyes;
-    peer.expected_goodbyes = header.sequence;
-  }
-  if (header.kind == Kind::failure) {
-    // If the sender exits next, this process reports that exit. The failure must enter the tree before it.
-    const std::string_view bytes(reinterpret_cast<const char*>(message->data), header.bytes);
-    if (receive_relayed(bytes)) watch_->relay(bytes);
-    return;
-  }
-  if (header.kind == Kind::offer) return handle_offer(connection, *message);
-  if (header.kind == Kind::moved) return handle_moved(connection);
-  if (carries_data(header) && !connection.has_offered) {
-    offer_pipe(connection);
-    send_some(connection);
-  }
-  if (header.kind == Kind::control || header.kind == Kind::user) add_to_inbox(message);
-  if (!message->own) return;  // it has arrived in the buffer of its receive
-  // A receive may have been posted while the message was arriving.
-  const auto found = std::ranges::find_if(peer.expected, has_key(header.key));
-  if (found == peer.expected.end() || peer.unexpected.remove(message) == 0) return;
-  deliver(*message, **found);
-  peer.expected.erase(found);
-}
-
-void TcpConnections::add_to_inbox(Handle message) {
-  const auto is_control = [](const Handle& each) { return each->header.kind == Kind::control; };
-  const bool may_overflow = is_control(message) && inbox_.size() >= max_control_messages;
-  if (may_overflow && std::cmp_greater_equal(std::ranges::count_if(inbox_, is_control), max_control_messages))
-    inbox_.erase(std::ranges::find_if(inbox_, is_control));
-  inbox_.push_back(std::move(message));
 }
 
 }  // namespace tutti::transport

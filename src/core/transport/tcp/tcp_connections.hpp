@@ -6,12 +6,14 @@
 #include <deque>
 #include <functional>
 #include <list>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
 #include <set>
 #include <span>
 #include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -67,6 +69,9 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     /// A ControlMessage's sequence, a UserMessage's tag, or the number of connections that get a goodbye.
     std::uint32_t sequence = 0;
     Signature signature = {};
+
+    /// Whether the message belongs to a call of the program.
+    bool carries_data() const { return kind == Kind::payload || kind == Kind::opening || kind == Kind::user; }
   };
 
   /// A message that is sent or received.
@@ -78,7 +83,10 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     bool is_complete = false;
     std::uint64_t end = 0;             ///< Stream::written() after the last byte of a send; 0 before
     std::optional<Header> other = {};  ///< header of the message that arrived, if it does not match `header`
-    std::shared_ptr<std::byte[]> own = {};  ///< memory of `data` if it does not belong to the caller
+    std::shared_ptr<std::byte[]> own = {};    ///< memory of `data` if it does not belong to the caller
+    std::shared_ptr<std::byte[]> spare = {};  ///< untouched memory for keep_rest()
+    std::size_t bytes_before = 0;             ///< for a part of an arriving user message; see UserMessage
+    std::size_t bytes_after = 0;
 
     /// Copies the payload, so that the memory of the caller is not used any more.
     void detach();
@@ -110,8 +118,10 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// keeps that memory alive. For `number`, see Tag::connection.
   Handle send(Rank peer, const Header& header, const void* data, std::uint8_t number = 0,
               std::shared_ptr<std::byte[]> owner = {});
-  /// Like send(), but `data` may be reused on return: what cannot be sent immediately is buffered.
-  Handle send_copy(Rank peer, const Header& header, const std::byte* data);
+  /// Like send(), but the caller can get `data` back at any time with keep_rest().
+  Handle send_borrowed(Rank peer, const Header& header, const std::byte* data);
+  /// Copies what has not been sent yet of such a message.
+  void keep_rest(const Handle& message) noexcept;
   /// Starts to receive the next message with the key of `expected`. If the size or signature of the message
   /// differs, nothing is written to `data`, and Message::other is set.
   Handle receive(Rank peer, const Header& expected, void* data, std::uint8_t number = 0);
@@ -122,8 +132,12 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// after `timeout` at the latest.
   void wait(Seconds timeout);
 
-  /// Sends and receives what is possible without waiting.
-  void advance();
+  /// Sends and receives what is possible without waiting. Returns whether any socket was ready.
+  bool advance();
+
+  /// From now on, the connector's thread moves point-to-point messages while no other thread does. A program
+  /// that also uses MPI may wait there for a rank that waits for such a message, or for room to send one.
+  void serve_if_neglected();
 
   /// See Transport::arriving_bytes(). Counts the messages whose keys are in [first_key, last_key).
   std::uint64_t arriving_bytes(std::uint64_t first_key, std::uint64_t last_key) const;
@@ -161,6 +175,15 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   const std::string& location(Rank peer) const { return connector_.contact(peer).location; }
 
  private:
+  /// See Peer::gone_deadline.
+  static constexpr Seconds linger_timeout{2};
+  /// How long a receiver waits for the sender to connect before it tries itself. The sender may have left, or
+  /// may be unable to reach a receiver behind NAT.
+  static constexpr Seconds receiver_connect_delay{0.2};
+
+  /// Returns a control message that owns its text.
+  static Message control_message(Rank peer, Header header, std::string_view text);
+
   /// One connection to a peer, which may not be established yet.
   struct Connection {
     Rank peer = 0;
@@ -177,6 +200,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     bool is_full = false;  ///< whether the send buffer of the socket is full
     std::size_t sent = 0;  ///< bytes of the first message in `sending` that were sent, including its header
     Handle arriving = {};  ///< message that is being received; null until its header is complete
+    Handle previous_part = {};           ///< set while the next part of a user message has no memory yet
     std::size_t received = 0;            ///< bytes of its payload so far
     std::vector<std::byte> buffer = {};  ///< receive buffer, except for long payloads
     std::span<std::byte> unread = {};    ///< part of `buffer` that belongs to no message yet
@@ -225,6 +249,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   void unreachable(Rank peer, std::uint8_t number, net::Dial::Failure failure,
                    const std::string& problem) override;
   void serve(net::Poller& poller) override;
+  void serve_messages(net::Poller& poller);
+  Handle take_part(std::uint64_t key);
   bool receive_relayed(std::string_view bytes);
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
@@ -249,6 +275,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   bool read(Connection& connection);
   bool process_unread(Connection& connection);
   void begin_message(Connection& connection, const Header& header);
+  void begin_part(Connection& connection, Header header, std::size_t before, std::size_t left);
   void end_message(Connection& connection);
   void add_to_inbox(Handle message);
   static void deliver(const Message& arrived, Message& receive);
@@ -262,7 +289,10 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   std::vector<Connection*> connected_;  ///< all connections that have a stream
   std::atomic<Flows> flows_;
   Allocator allocate_early_ = allocate_payload;
-  std::deque<Handle> inbox_;  ///< the messages for take(), oldest first
+  // The messages for take(), oldest first.
+  std::deque<Handle> controls_;
+  std::map<std::uint64_t, std::list<Handle>> user_parts_;  ///< by key; no list is empty
+  std::uint64_t stored_bytes_ = 0;                         ///< the memory of `user_parts_`
   std::deque<Announcement> announcements_;
   /// The communicators whose failure was relayed, each as its key and its first process.
   std::set<std::pair<std::uint64_t, Rank>> relayed_failures_;
@@ -273,6 +303,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   std::size_t ring_bytes_ = 0;  ///< ring size of new pipes; 0 disables them
   std::uint64_t shared_limit_ = 0;
   bool has_failed_ = false;  ///< whether this process has found and announced a failure
+  bool serves_if_neglected_ = false;
+  bool is_attended_ = false;  ///< whether another thread has moved messages since the connector's last visit
 };
 
 }  // namespace tutti::transport

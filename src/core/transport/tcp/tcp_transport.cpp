@@ -50,17 +50,21 @@ class TcpTransport final : public Transport {
   }
 
   RequestId send_message(UserMessage message) override {
-    return send_copy(message.peer, message.tag, {message.data.get(), message.bytes});
+    const RequestId id = send_from(message.peer, message.tag, {message.data.get(), message.bytes});
+    keep_rest(id);
+    return id;
   }
 
-  RequestId send_copy(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+  RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
     count_sent(peer, data.size());
     const TcpConnections::Header header{.key = number_ << tag_bits,
                                         .bytes = data.size(),
                                         .kind = TcpConnections::Kind::user,
                                         .sequence = tag};
-    return messages_.add(connections_->send_copy(process(peer), header, data.data()));
+    return messages_.add(connections_->send_borrowed(process(peer), header, data.data()));
   }
+
+  void keep_rest(RequestId id) noexcept override { connections_->keep_rest(messages_[id]); }
 
   std::optional<UserMessage> take_message() override {
     TcpConnections::Handle found;
@@ -68,7 +72,8 @@ class TcpTransport final : public Transport {
       found = connections_->take(number_ << tag_bits, TcpConnections::Kind::user);
       if (!found) return std::nullopt;
     } while (rank_of(found->peer) == size());  // its sender has no rank here
-    return UserMessage{rank_of(found->peer), found->header.sequence, found->header.bytes, found->own};
+    return UserMessage{rank_of(found->peer), found->header.sequence, found->header.bytes,
+                       found->own,           found->bytes_before,    found->bytes_after};
   }
 
   std::uint64_t arriving_bytes() const override {
@@ -90,10 +95,12 @@ class TcpTransport final : public Transport {
     if (message->other->signature != message->header.signature)
       throw WrongOperationError(peer, message->other->signature,
                                 fmt::format("{} called another operation", describe(peer)));
-    base::fail<MismatchError>(
-        "{} sent {} bytes where rank {} expected {}: call the same operations with the same counts on every "
-        "rank",
-        describe(peer), message->other->bytes, shown_rank(rank_), message->header.bytes);
+    throw WrongSizeError(
+        peer, message->other->bytes,
+        fmt::format("{} sent {} bytes where rank {} expected {}: call the same operations with the same "
+                    "counts on every "
+                    "rank",
+                    describe(peer), message->other->bytes, shown_rank(rank_), message->header.bytes));
   }
 
   bool cancel(RequestId id) noexcept override {

@@ -352,6 +352,26 @@ TEST_CASE("waiting for an older receive does not spoil the message of a later on
   });
 }
 
+TEST_CASE("a sender that stalls in the middle of a message does not hold up a receive from any rank") {
+  std::atomic<bool> has_received = false;
+  run_local(3, with_small_inboxes(), [&](Communicator& group) {
+    std::vector<int> data = numbers(long_count, group.rank());
+    Work receive = group.rank() == 2 ? group.receive_async(data, {}) : Work();
+    auto message = group.rank() == 0 ? begin_message(group, data, 2) : collectives::shm::Outgoing();
+    group.barrier();
+    if (group.rank() == 1) return group.send(data, 2);
+    if (group.rank() == 0) {
+      await_flag(has_received);
+      for (; !message.is_sent(); std::this_thread::sleep_for(Seconds(1e-3))) put_some(group, message, 2);
+      return;
+    }
+    receive.wait();
+    base::require(data == numbers(long_count, 1), "the complete message was not the first");
+    has_received = true;
+    receive_numbers(group, long_count, 0, std::nullopt);
+  });
+}
+
 TEST_CASE("half a message from a rank that has gone does not hold up a receive from any rank") {
   std::atomic<int> waiting = 0;
   std::atomic<bool> has_gone = false;
@@ -372,6 +392,28 @@ TEST_CASE("half a message from a rank that has gone does not hold up a receive f
     if (group.rank() == 1) return group.send(numbers(long_count, 2), 2);
     receive_numbers(group, long_count, 2, std::nullopt);
     CHECK_THROWS_AS(receive_numbers(group, long_count, 1, 0), PeerLostError);
+  });
+}
+
+TEST_CASE("between nodes, long messages survive receives and sends that give up in the middle",
+          "[real-time]") {
+  constexpr std::size_t count = 3'000'001;
+  const std::vector<std::int32_t> nodes = GENERATE(std::vector<std::int32_t>(), std::vector{0, 1});
+  run_local(2, {.tcp = true, .nodes = nodes}, [&](Communicator& group) {
+    for (int number = 0; number < 3; ++number) {
+      std::vector<int> data = numbers(count, group.rank() == 0 ? number : -1);
+      for (bool is_done = false; !is_done;) {
+        try {
+          is_done = group.rank() == 0;  // a send stays queued after its timeout
+          is_done ? group.send(data, 1, 0, 1e-4) : group.receive(data, 0, 0, {.timeout = 1e-4});
+          base::require(data == numbers(count, number), "message {} is wrong", number);
+          is_done = true;
+        } catch (const TimeoutError&) {
+          std::fill_n(data.begin(), group.rank() == 0 ? count : 1000, 0);
+        }
+      }
+    }
+    group.barrier();
   });
 }
 

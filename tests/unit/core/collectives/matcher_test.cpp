@@ -17,7 +17,8 @@ namespace {
 constexpr std::size_t payload_bytes = 3;
 using Payload = std::array<std::byte, payload_bytes>;
 
-/// Does to a Matcher what the mailbox does, and follows it with MPI's rules on plain lists.
+/// Does to a Matcher what the mailbox does, and follows it with MPI's rules on plain lists. Unlike in
+/// MPI, a receive from any rank gets only complete messages.
 class MatchedTraffic {
  public:
   void post(std::optional<Rank> from, std::uint32_t tag) {
@@ -57,7 +58,10 @@ class MatchedTraffic {
       ++consumed;
     } else {
       matcher_.withdraw(wanted->posted);
-      if (wanted->message != nullptr) wanted->message->receive = nullptr;
+      if (wanted->message != nullptr) {
+        wanted->message->receive = nullptr;
+        wanted->message->is_new = true;
+      }
     }
     receives_.erase(wanted);
     settle();
@@ -74,6 +78,8 @@ class MatchedTraffic {
     unsigned number = 0;
     std::size_t arrived = 0;
     Wanted* receive = nullptr;
+    bool is_new = true;
+    bool is_awaited = false;  ///< by an older receive that cannot take it yet
   };
 
   struct Wanted {
@@ -81,10 +87,15 @@ class MatchedTraffic {
     PostedReceive posted;
     Sent* message = nullptr;
     bool is_complete = false;
+    bool is_new = true;
   };
 
   static std::byte byte_of(const Sent& sent, std::size_t index) {
     return static_cast<std::byte>(base::mix(sent.number * payload_bytes + index));
+  }
+
+  static bool fits(const Sent& sent, const Wanted& wanted) {
+    return sent.tag == wanted.posted.tag && sent.from == wanted.posted.from.value_or(sent.from);
   }
 
   std::list<Sent>::iterator incomplete_from(Rank from) {
@@ -98,16 +109,20 @@ class MatchedTraffic {
           true;
     for (Wanted& wanted : receives_) {
       for (Sent& sent : messages_) {
-        const bool fits =
-            sent.tag == wanted.posted.tag && sent.from == wanted.posted.from.value_or(sent.from);
-        if (!fits || wanted.message != nullptr || sent.receive != nullptr) continue;
+        if (!fits(sent, wanted) || wanted.message != nullptr || sent.receive != nullptr) continue;
+        const bool may_begin = wanted.posted.from && !sent.is_awaited && (sent.is_new || wanted.is_new);
+        if (sent.arrived < payload_bytes && !may_begin) continue;
         wanted.message = &sent;
         sent.receive = &wanted;
       }
+      for (Sent& sent : messages_)
+        sent.is_awaited = sent.is_awaited || (wanted.message == nullptr && fits(sent, wanted));
+      wanted.is_new = false;
       REQUIRE(wanted.is_complete == (wanted.message != nullptr && wanted.message->arrived == payload_bytes));
       for (std::size_t i = 0; wanted.is_complete && i < payload_bytes; ++i)
         REQUIRE(wanted.buffer.at(i) == byte_of(*wanted.message, i));
     }
+    for (Sent& sent : messages_) sent.is_new = sent.is_awaited = false;
     REQUIRE(matcher_.is_waiting() == !std::ranges::all_of(receives_, &Wanted::is_complete));
   }
 

@@ -46,14 +46,14 @@ TEST_CASE("messages match by ranks and tag, and are in order for each tag") {
   }
 }
 
-TEST_CASE("a message of an unexpected size is an error on both ranks") {
+TEST_CASE("a message of an unexpected size is an error on its receiver, as in the real transports") {
   auto group = make_loopback(2, Protocol::rendezvous);
   std::array<int, 4> buffer{};
   const RequestId send = group.endpoints[0]->send(1, {}, nullptr, buffer.data(), 8);
   const RequestId receive = group.endpoints[1]->receive(0, {}, nullptr, buffer.data(), 12);
   CHECK_THROWS_WITH(group.endpoints[1]->test(receive),
                     ContainsSubstring("rank 0 sent 8 bytes where rank 1 expected 12"));
-  CHECK_THROWS_AS(group.endpoints[0]->test(send), MismatchError);
+  CHECK(group.endpoints[0]->test(send));
 }
 
 TEST_CASE("a cancelled receive takes no message, and a cancelled send delivers none") {

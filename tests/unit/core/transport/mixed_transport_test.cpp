@@ -109,12 +109,19 @@ TEST_CASE("a point-to-point message may come from any node") {
 
 TEST_CASE("the end of a communicator takes the same way as the point-to-point messages before it") {
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
-  CHECK(ranks[0]->test(ranks[0]->send_message({.peer = 1})));
-  ranks[0]->send_control({.kind = ControlMessage::Kind::closed});
-  // An inquiry takes the other way, which the receiver looks at first.
-  ranks[0]->send_control({.kind = ControlMessage::Kind::inquiry});
-  CHECK(ranks[1]->receive_control().value().kind == ControlMessage::Kind::inquiry);
-  CHECK(ranks[1]->receive_control().value().kind == ControlMessage::Kind::closed);
+  using enum ControlMessage::Kind;
+  const Rank receiver = GENERATE(1, 2);
+  CHECK(ranks[0]->test(ranks[0]->send_message({.peer = receiver})));
+  ranks[0]->send_control({.kind = closed});
+  // An inquiry takes the way between nodes, which a receiver looks at first.
+  ranks[0]->send_control({.kind = inquiry});
+  for (const Rank rank : {1, 2}) {
+    std::vector<ControlMessage::Kind> kinds;
+    while (const auto message = ranks[static_cast<std::size_t>(rank)]->receive_control())
+      kinds.push_back(message->kind);
+    CHECK(kinds ==
+          (rank == 2 && receiver == 2 ? std::vector{inquiry, closed} : std::vector{closed, inquiry}));
+  }
 }
 
 // A rank may exit as soon as it hears of a failure. Only the transport between nodes forwards the report

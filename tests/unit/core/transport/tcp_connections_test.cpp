@@ -48,6 +48,7 @@ Transports connect_transports(Rank size, const base::NetworkOptions& options = {
     });
     const auto connections = std::make_shared<transport::TcpConnections>(watches.back());
     if (shared_limit) connections->use_shared_memory(*shared_limit);
+    if (poll_mpi) connections->serve_if_neglected();
     all.push_back(make_tcp_transport(connections, poll_mpi));
   }
   for (const auto& watch : watches) REQUIRE(watch->await_parent(Seconds(20)).empty());
@@ -321,8 +322,11 @@ TEST_CASE("a connection moves to shared memory if there is some, and its message
   const auto receive = [&] {
     while (const auto message = to.take_message()) {
       REQUIRE(message->tag == received);
-      REQUIRE(std::count(message->data.get(), message->data.get() + bytes,
-                         static_cast<std::byte>(received++)) == bytes);
+      REQUIRE(message->whole_bytes() == bytes);
+      REQUIRE(std::cmp_equal(std::ranges::count(std::span(message->data.get(), message->bytes),
+                                                static_cast<std::byte>(received)),
+                             message->bytes));
+      if (message->bytes_after == 0) ++received;
     }
     return received == sent;
   };
@@ -344,4 +348,23 @@ TEST_CASE("a connection moves to shared memory if there is some, and its message
   }));
   all[static_cast<std::size_t>(sender)].reset();
   CHECK(eventually(receive));
+}
+
+TEST_CASE("under MPI, a long message moves while either of its ranks waits outside tutti", "[real-time]") {
+  const bool is_sender_absent = GENERATE(false, true);
+  const Transports all = connect_transports(2, {}, {}, {}, [] {});
+  std::vector<std::byte> data(40 << 20, std::byte{7});
+  const transport::RequestId send = all[0]->send_from(1, 0, data);
+  if (is_sender_absent) {
+    all[0]->keep_rest(send);
+    std::ranges::fill(data, std::byte{0});
+  } else {
+    REQUIRE(eventually([&] { return all[0]->test(send); }));
+  }
+  std::ptrdiff_t sevens = 0;
+  CHECK(eventually([&] {
+    while (const auto part = all[1]->take_message())
+      sevens += std::ranges::count(std::span(part->data.get(), part->bytes), std::byte{7});
+    return sevens == std::ssize(data);
+  }));
 }
