@@ -432,7 +432,7 @@ std::unique_ptr<Task> make_device_task(Gpu& gpu, BackendContext& communicator, c
                                            events);
     return with_agreement(
         std::make_unique<NcclTask>(gpu, communicator, route.group, call.call, std::move(commands), events),
-        communicator.detector(), call.sequence);
+        communicator, call.sequence);
   };
   return std::make_unique<DeviceTask>(gpu, communicator, call, make, route.after);
 }

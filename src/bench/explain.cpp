@@ -11,6 +11,7 @@
 
 #include "base/error.hpp"
 #include "bench/limit.hpp"
+#include "collectives/communicator/short_rooted.hpp"
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::bench {
@@ -110,6 +111,7 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
                              .op = options.op,
                              .root = options.root},
                             options.call_options());
+  const bool uses_call_tree = state.uses_call_tree(call);
   const Selector::Selection selected = state.selector().select(call);
   const std::string reason = reason_of(state, call, selected);
   call.algorithm = selected.choice;
@@ -125,9 +127,15 @@ std::string explain_call(Communicator& world, const base::Clock& clock, Options 
       describe_order(call.order, state.topology().canonical &&
                                      !state.topology().group_rounding(call.type, call.op, call.order)));
   text += fmt::format("layout       {}\n", state.selector().connection());
-  text += fmt::format("selected     {}: {}\n", text_of(call.algorithm), reason);
-  if (const std::string schedule = selected.backend->describe_schedule(call, ""); !schedule.empty())
-    text += fmt::format("schedule     {}\n", schedule);
+  if (uses_call_tree) {
+    text +=
+        fmt::format("selected     {}: the data fits into the messages that compare the calls of the ranks\n",
+                    collectives::short_rooted_name);
+  } else {
+    text += fmt::format("selected     {}: {}\n", text_of(call.algorithm), reason);
+    if (const std::string schedule = selected.backend->describe_schedule(call, ""); !schedule.empty())
+      text += fmt::format("schedule     {}\n", schedule);
+  }
   text += alternatives(state, call);
   text +=
       fmt::format("this call    predicted {}, measured {} (p1 {}, p99 {})\n", time_of(predicted),

@@ -5,6 +5,7 @@ tutti_layer(collectives SOURCES
   agreement.cpp backend_context.cpp choice.cpp failure_detector.cpp messages.cpp progress_engine.cpp task_operation.cpp topology.cpp
   communicator/send_receive.cpp mailbox/buffer_claims.cpp mailbox/mailbox.cpp mailbox/matcher.cpp mailbox/receives.cpp mailbox/requests.cpp mailbox/sends.cpp
   shm/doorbell.cpp shm/inbox.cpp
+  call_tree.cpp tree_exchange.cpp communicator/short_rooted.cpp
   progress_monitor.cpp traced_call.cpp tuning_profile.cpp unseen_failure.cpp
   communicator/blocks.cpp communicator/broadcast_state.cpp communicator/common_errors.cpp communicator/layout.cpp
   hierarchical/backend.cpp hierarchical/blocks.cpp hierarchical/pipeline.cpp hierarchical/segments.cpp hierarchical/task.cpp

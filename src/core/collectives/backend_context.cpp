@@ -58,4 +58,9 @@ std::string BackendContext::first_problem(const std::string& own) {
   return fmt::format("{}: {}", transport_->describe(first), problems[static_cast<std::size_t>(first)]);
 }
 
+bool may_ignore_levels(const Call& call, const Topology& topology) {
+  if (call.order != Order::levels || any_order_gives_equal_bits(call, topology.ranks())) return true;
+  return topology.canonical && !topology.group_rounding(call.type, call.op, call.order);
+}
+
 }  // namespace tutti::collectives

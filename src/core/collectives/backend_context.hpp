@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <string>
 #include <string_view>
@@ -9,6 +10,7 @@
 
 #include "base/non_copyable.hpp"
 #include "collectives/backend.hpp"
+#include "collectives/call_tree.hpp"
 #include "collectives/failure_detector.hpp"
 #include "collectives/progress_monitor.hpp"
 #include "collectives/runtime.hpp"
@@ -18,6 +20,9 @@
 #include "transport/transport.hpp"
 
 namespace tutti::collectives {
+
+/// Whether one reduction over all ranks, in canonical order, gives the bits that the call asks for.
+bool may_ignore_levels(const Call& call, const Topology& topology);
 
 /// What a backend sees of a communicator: its ranks, their transport, and a way to build on other collectives
 /// without knowing which backend runs them. It outlives its backends and their operations.
@@ -36,6 +41,11 @@ class BackendContext : private base::NonCopyable {
   const Runtime& runtime() const { return *runtime_; }
 
   const Topology& topology() const { return topology_; }
+
+  /// The tree with this root. It stays valid as long as the communicator.
+  const CallTree& call_tree(Rank root) {
+    return call_trees_.try_emplace(root, topology_, root, rank()).first->second;
+  }
 
   /// The timeout of operations that start now; 0 means none.
   Seconds timeout() const { return monitor_->timeout(); }
@@ -76,6 +86,7 @@ class BackendContext : private base::NonCopyable {
   std::shared_ptr<ProgressMonitor> monitor_ =
       std::make_shared<ProgressMonitor>(runtime_->options.timeout, detector_, base::SteadyClock().now());
   Topology topology_ = topology_of(std::vector<std::int32_t>(static_cast<std::size_t>(size())));
+  std::map<Rank, CallTree> call_trees_;  ///< by root
 };
 
 }  // namespace tutti::collectives

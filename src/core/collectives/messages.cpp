@@ -46,8 +46,9 @@ void PeerMessages::post_parts(Rank peer, std::span<Byte> bytes, const Post& post
   // their connections busy anyway, and are slower in such parts.
   const std::size_t part_bytes =
       !flows.is_total && rotation.connections > 1 && is_short ? initial_window_bytes : longest_;
-  // A single packet is not worth opening another connection.
-  if (bytes.size() > packet_bytes)
+  // A single packet is not worth opening another connection. On a short link, neither are a few: a
+  // connection that carries data both ways needs no packets of its own for acknowledgements.
+  if (bytes.size() > (flows.is_total ? initial_window_bytes : packet_bytes))
     rotation.continue_after_earlier_calls(tag_.sequence, (bytes.size() - 1) / part_bytes + 1);
   if (on_device_ || bytes.empty())
     open_.push_back({peer, post(tag_, &signature_, bytes.first(0)), is_receive});
@@ -75,6 +76,16 @@ void PeerMessages::receive(Rank peer, std::span<std::byte> bytes) {
              [&](transport::Tag tag, const transport::Signature* opening, std::span<std::byte> part) {
                return transport_.receive(peer, tag, opening, part.data(), part.size());
              });
+}
+
+void PeerMessages::send_whole(Rank peer, std::span<const std::byte> bytes) {
+  open_.push_back({peer, transport_.send(peer, tag_, &signature_, bytes.data(), bytes.size()), false});
+  ++sends_;
+}
+
+void PeerMessages::receive_whole(Rank peer, std::span<std::byte> bytes) {
+  open_.push_back({peer, transport_.receive(peer, tag_, &signature_, bytes.data(), bytes.size()), true});
+  ++receives_;
 }
 
 double PeerMessages::fraction_done() const {

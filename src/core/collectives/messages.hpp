@@ -36,6 +36,10 @@ class PeerMessages : private base::NonCopyable {
   /// Only one receive from a peer may be open on a channel: under MPI, a second one could take the payload of
   /// the first for its signature.
   void receive(Rank peer, std::span<std::byte> bytes);
+  /// Like send() and receive(), but in a single part, which lets the receiver learn of another size; see
+  /// transport::WrongSizeError.
+  void send_whole(Rank peer, std::span<const std::byte> bytes);
+  void receive_whole(Rank peer, std::span<std::byte> bytes);
   /// Tests all open messages. Returns whether one of them has completed.
   bool advance();
 

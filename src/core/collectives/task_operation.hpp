@@ -40,8 +40,7 @@ class Task : private base::NonCopyable {
   /// Whether the next call of the CallQueue may start, although this one is not complete.
   virtual bool next_may_start() const { return false; }
 
-  /// False while the task may still find a fault that all ranks must learn of, such as different counts in an
-  /// alltoallv, which the signature does not contain. See with_agreement().
+  /// False while the task may still find a fault that all ranks must learn of. See with_agreement().
   virtual bool has_checked_peers() const { return true; }
 
   /// Does the rest of the work in the thread of the caller, which it may block. Called after advance() has

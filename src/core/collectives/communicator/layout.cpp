@@ -60,6 +60,7 @@ void CommunicatorState::find_layout(std::shared_ptr<transport::SharedMemoryFacto
     site_indices.push_back(site);
   }
   topology_ = topology_of(node_indices_, site_indices);
+  call_trees_.clear();
   if (size() == 1) return;
   if (topology_.nodes() > 1)
     p2p_.selector().set_remote(runtime_->slowest_link(topology_.sites), topology_.consecutive_ranks());

@@ -9,6 +9,7 @@
 #include "base/error.hpp"
 #include "base/random.hpp"
 #include "collectives/communicator/blocks.hpp"
+#include "collectives/communicator/short_rooted.hpp"
 #include "collectives/shm/short_call.hpp"
 
 namespace tutti::collectives {
@@ -452,6 +453,7 @@ void CommunicatorState::log_choice(Call call) {
     return log_once(
         std::string(call.own_algorithm),
         call.on_device ? "encoded on the GPU" : fmt::format("messages over {}", transport_->name()));
+  if (uses_call_tree(call)) return log_once("the " + std::string(short_rooted_name), p2p_.connection());
   // A selection takes long, so each kind of call is examined only once.
   if (examined_.size() > 10'000) examined_.clear();
   const std::string details = fmt::format("{} {} {} {} {}", kind, call.on_device, text_of(call.algorithm),
@@ -462,14 +464,25 @@ void CommunicatorState::log_choice(Call call) {
   log_once(text_of(selected.backend->choose(call)), selected.backend->connection());
 }
 
+bool CommunicatorState::uses_call_tree(const Call& call) const {
+  if (!is_short_rooted(call, topology_)) return false;
+  if (!schedule::properties_of(call.collective).has_schedule) return !uses_shared_memory(call);
+  const Backend* const backend = selector_.select(call).backend;
+  return backend == &p2p_ || backend == &hierarchical_;
+}
+
 std::unique_ptr<Operation> CommunicatorState::operation_for(const NumberedCall& numbered) {
+  if (logs_choices_) [[unlikely]]
+    log_choice(numbered.call);
+  if (uses_call_tree(numbered.call)) {
+    return std::make_unique<TaskOperation>(numbered.call, numbered.sequence, detector_,
+                                           make_short_rooted_task(*this, numbered.call, numbered.sequence));
+  }
   if (!schedule::properties_of(numbered.call.collective).has_schedule) {
     if (uses_shared_memory(numbered.call)) return shm_.start(numbered);
     return std::make_unique<TaskOperation>(numbered.call, numbered.sequence, detector_,
                                            make_block_task(*this, numbered.call, numbered.sequence));
   }
-  if (logs_choices_) [[unlikely]]
-    log_choice(numbered.call);
   const Selector::Selection selected = selector_.select(numbered.call);
   Call call = numbered.call;
   call.algorithm = selected.choice;

@@ -134,6 +134,9 @@ class CommunicatorState final : public BackendContext {
 
   HierarchicalBackend& hierarchy() { return hierarchical_; }
 
+  /// Whether a call bypasses the backends; see short_rooted.hpp.
+  bool uses_call_tree(const Call& call) const;
+
   /// The communicator of this rank's rail. The topology must have levels, and the rank a share.
   CommunicatorState& rail() { return *stages_[topology_.inner.size()].communicator; }
 

@@ -216,7 +216,7 @@ std::unique_ptr<Operation> HierarchicalBackend::start(const NumberedCall& number
   // In the other calls, the result of every rank depends on a message from every other.
   const bool has_empty_block = has_blocks && (call.count == 0 || std::ranges::count(call.counts, 0U) > 0);
   if (schedule::properties_of(call.collective).rooted || has_empty_block)
-    task = with_agreement(std::move(task), detector(), sequence);
+    task = with_agreement(std::move(task), communicator_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector(), std::move(task));
 }
 

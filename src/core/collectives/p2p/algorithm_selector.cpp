@@ -28,6 +28,11 @@ constexpr double max_link_excess = 1.2;
 /// the minimum for the shared link.
 constexpr double max_link_excess_with_counts = 1.05;
 
+/// A message that takes this long on a link within a data center counts as large too. The true latency is
+/// much shorter there, but its measurement on busy nodes can be several times too high.
+constexpr double long_transfer_s = 250e-6;
+constexpr double longest_local_latency_s = 2e-3;
+
 /// The cost of messages between processes of one node if nothing was measured.
 constexpr schedule::LinkCost default_link{
     .latency_s = 2e-6, .seconds_per_byte = 1.5e-10, .reduce_seconds_per_byte = 5e-11};
@@ -132,7 +137,10 @@ double AlgorithmSelector::busiest_link(const Call& named) const {
 /// The largest value of busiest_link() that an algorithm may have for this call.
 double AlgorithmSelector::link_limit(const Call& call) {
   double least = std::numeric_limits<double>::infinity();
-  const bool is_large = call.link_use.is_of_large_call || message_bytes(call, ranks_) >= large_call_bytes;
+  const std::uint64_t size = message_bytes(call, ranks_);
+  const bool fills_link = remote_link_.latency_s < longest_local_latency_s &&
+                          static_cast<double>(size) * remote_link_.seconds_per_byte >= long_transfer_s;
+  const bool is_large = call.link_use.is_of_large_call || size >= large_call_bytes || fills_link;
   // Bandwidth-optimal broadcast and reduce need O(p) messages at the root, so at large scale latency
   // dominates.
   const bool is_too_wide = ranks_ > direct_limit && schedule::properties_of(call.collective).rooted;

@@ -13,8 +13,7 @@ namespace {
 /// that concerns empty blocks, which a ring does not pass on. Without elements, a ring is used only if it is
 /// named.
 bool needs_agreement(const Call& call) {
-  // A hierarchical collective checks for mismatched calls once, so its non-empty sub-calls can skip that
-  // barrier.
+  // A hierarchical collective checks for mismatched calls once, so its non-empty sub-calls can skip that.
   if (call.program_call != nullptr && call.count > 0) return false;
   const bool has_empty_block = std::ranges::find(call.counts, 0U) != call.counts.end();
   return schedule::properties_of(call.collective).rooted || has_empty_block ||
@@ -31,12 +30,6 @@ ScheduleBackend::ScheduleBackend(BackendContext& communicator)
       topology_(communicator.topology()),
       workspaces_(*communicator.runtime().workspaces),
       selector_(communicator.runtime(), transport_.size()) {}
-
-/// Whether one schedule over all ranks can give the bits that the call asks for.
-bool ScheduleBackend::may_ignore_levels(const Call& call) const {
-  if (call.order != Order::levels || any_order_gives_equal_bits(call, transport_.size())) return true;
-  return topology_.canonical && !topology_.group_rounding(call.type, call.op, call.order);
-}
 
 std::string ScheduleBackend::connection() const {
   if (transport_.size() == 1) return "none needed";
@@ -63,7 +56,7 @@ std::unique_ptr<Operation> ScheduleBackend::start(const NumberedCall& numbered) 
     return std::make_unique<TaskOperation>(call, sequence, detector_,
                                            make_direct_reduction(communicator_, call, sequence));
   std::unique_ptr<Task> task = make_schedule_task(plan_for(call), workspaces_, call, detector_, sequence);
-  if (needs_agreement(call)) task = with_agreement(std::move(task), detector_, sequence);
+  if (needs_agreement(call)) task = with_agreement(std::move(task), communicator_, sequence);
   return std::make_unique<TaskOperation>(call, sequence, detector_, std::move(task));
 }
 

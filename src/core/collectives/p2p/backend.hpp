@@ -8,6 +8,7 @@
 
 #include "base/options.hpp"
 #include "collectives/backend.hpp"
+#include "collectives/backend_context.hpp"
 #include "collectives/failure_detector.hpp"
 #include "collectives/p2p/algorithm_selector.hpp"
 #include "collectives/p2p/plan_cache.hpp"
@@ -39,7 +40,7 @@ class ScheduleBackend final : public Backend {
   std::unique_ptr<Operation> start(const NumberedCall& call) override;
 
   bool keeps_order(const Call& call) override {
-    return may_ignore_levels(call) && selector_.keeps_order(call);
+    return may_ignore_levels(call, topology_) && selector_.keeps_order(call);
   }
 
   Seconds predict(const Call& call) override { return selector_.predict(call); }
@@ -47,7 +48,7 @@ class ScheduleBackend final : public Backend {
   AlgorithmChoice choose(const Call& call) override { return selector_.choose(call); }
 
   std::vector<AlgorithmChoice> choices(const Call& call) override {
-    return may_ignore_levels(call) ? selector_.choices(call) : std::vector<AlgorithmChoice>();
+    return may_ignore_levels(call, topology_) ? selector_.choices(call) : std::vector<AlgorithmChoice>();
   }
 
   std::string_view reason() const override {
@@ -61,7 +62,6 @@ class ScheduleBackend final : public Backend {
   }
 
  private:
-  bool may_ignore_levels(const Call& call) const;
   std::shared_ptr<const Plan> plan_for(const Call& call);
 
   BackendContext& communicator_;

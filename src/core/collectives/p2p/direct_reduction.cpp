@@ -431,7 +431,7 @@ std::unique_ptr<Task> make_direct_reduction(BackendContext& communicator, const 
   std::unique_ptr<Task> task = std::make_unique<DirectReduction>(communicator, call, sequence);
   // The result of an allreduce depends on all ranks, and on every call of the function.
   if (call.collective == Collective::allreduce && call.count > 0) return task;
-  return with_agreement(std::move(task), communicator.detector(), sequence);
+  return with_agreement(std::move(task), communicator, sequence);
 }
 
 }  // namespace tutti::collectives

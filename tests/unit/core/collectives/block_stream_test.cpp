@@ -120,10 +120,11 @@ TEST_CASE("blocks of any length reach their ranks, from private and symmetric me
 }
 
 TEST_CASE("counts of an alltoallv that disagree fail on all ranks, before any output is written") {
-  for (const std::size_t count : {2, 500, 100'000}) {
+  const std::vector<std::int32_t> nodes = GENERATE(std::vector{0, 0, 0}, std::vector{0, 1, 2});
+  for (const std::size_t count : {1, 500, 100'000}) {
     // The second expectation has the right sum.
     for (const Counts& wrong : {Counts{count, count - 1, count}, Counts{count, count - 1, count + 1}}) {
-      const auto errors = local_errors(3, {.shared_memory = true}, [&](Communicator& group) {
+      const auto errors = local_errors(3, {.shared_memory = true, .nodes = nodes}, [&](Communicator& group) {
         const Counts equal(3, count);
         const Counts& expected = group.rank() == 0 ? wrong : equal;
         std::vector<Byte> out(std::reduce(expected.begin(), expected.end()), untouched);
@@ -135,8 +136,12 @@ TEST_CASE("counts of an alltoallv that disagree fail on all ranks, before any ou
       });
       for (const std::string& error : errors)
         CHECK_THAT(error, ContainsSubstring("in_counts[r] of each rank s"));
-      CHECK_THAT(errors[0], ContainsSubstring(fmt::format("sends {} elements to this rank, which expects {}",
-                                                          count, count - 1)));
+      const auto names = [&](Rank sender) {
+        return ContainsSubstring(
+            fmt::format("rank {} (in this process) sends {} elements to this rank, which expects {}", sender,
+                        count, wrong[static_cast<std::size_t>(sender)]));
+      };
+      CHECK_THAT(errors[0], names(1) || names(2));
     }
   }
 }

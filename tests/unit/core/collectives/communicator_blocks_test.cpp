@@ -46,7 +46,7 @@ TEST_CASE("only the data of a call are sent") {
     expect(group.rank() == 2 ? 0 : count);
     group.scatter(all, own, 2);
     expect(group.rank() == 2 ? 4 * count : 0);
-    // Rank 0 sends one element to rank 1, and nobody sends anything else but its counts.
+    // Rank 0 sends one element to rank 1, and nobody sends anything else but a header of 24 bytes.
     const std::vector<std::size_t> none(5);
     const std::vector<std::size_t> to_one{0, 1, 0, 0, 0};
     const std::vector<std::size_t> from_zero{1, 0, 0, 0, 0};
@@ -54,7 +54,7 @@ TEST_CASE("only the data of a call are sent") {
     const bool receives = group.rank() == 1;
     group.alltoallv(std::span<const char>(own).first(sends ? 1 : 0), sends ? to_one : none,
                     std::span(all).first(receives ? 1 : 0), receives ? from_zero : none);
-    expect(4 * sizeof(std::uint64_t) + (sends ? 1 : 0));
+    expect(4 * 24 + (sends ? 1 : 0));
   });
 }
 

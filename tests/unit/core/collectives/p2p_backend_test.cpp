@@ -156,3 +156,15 @@ TEST_CASE("no algorithm completes a call with empty blocks unless all ranks have
     }
   }
 }
+
+TEST_CASE("on a slow link, a latency that busy nodes have measured does not cost bytes") {
+  const Call call{.count = 10'000, .order = Order::any};
+  for (const double latency : {20e-6, 300e-6, 1.5e-3}) {
+    AlgorithmSelector selector(Runtime(), 4);
+    selector.set_remote({.latency_s = latency, .seconds_per_byte = 8e-9});
+    const AlgorithmChoice choice = selector.choose(call);
+    CAPTURE(latency, text_of(choice));
+    CHECK(schedule::busiest_link(schedule::GeneratedSchedule(*choice.algorithm, 4, 0, choice.radix), 1) <=
+          1.5);
+  }
+}
