@@ -98,6 +98,11 @@ def operations_far() -> str:
     return ratio_table(operations_in("far", BLOCKING))
 
 
+def operations_nodes() -> str:
+    near = [each for each in read("operations-nodes")[1] if each["state"] == "near"]
+    return with_origins(ratio_table(near), "operations-nodes")
+
+
 def plot_operations(path: Path) -> None:
     """Draws the ratios of the blocking operations as a heat map, blue where tutti is faster."""
     sizes, rows = ratio_grid(operations_in("near", BLOCKING))
@@ -242,6 +247,7 @@ TABLES = {
         operations,
         operations_near,
         operations_far,
+        operations_nodes,
         slow_link,
         three_sites,
         three_sites_50mbit,

@@ -32,6 +32,7 @@ def test_every_cell_gets_a_ratio(interface):
     [
         ("--cells scan", "unknown cell 'scan'"),
         ("--ranks 1", "at least 2"),
+        ("--rate 1gbit", "needs --nodes"),
         ("--mpi tutti", "a name of its own"),
     ],
 )
