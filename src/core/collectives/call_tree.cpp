@@ -12,7 +12,7 @@ namespace {
 std::vector<Rank> order_from(const Topology& topology, Rank root) {
   std::vector<Rank> order(static_cast<std::size_t>(topology.ranks()));
   std::iota(order.begin(), order.end(), 0);
-  std::ranges::rotate(order, order.begin() + root);
+  std::rotate(order.begin(), order.begin() + root, order.end());
   for (const Grouping& level : topology.inner) {
     const std::size_t groups = level.units.size();
     std::ranges::stable_sort(
