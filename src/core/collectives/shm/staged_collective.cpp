@@ -110,7 +110,8 @@ bool StagedCollective::writes(Rank rank) const {
 bool StagedCollective::reads_from(Rank rank, std::uint64_t chunk) const {
   if (!writes(rank)) return false;
   if (groups_) return groups_->first_of(rank) == groups_->first_of(rank_);
-  if (stream_) return common_part(staged_part(rank, chunk), stream_->range_in(rank)).count > 0;
+  if (stream_)
+    return rank != rank_ && common_part(staged_part(rank, chunk), stream_->range_in(rank)).count > 0;
   const bool only_root_reads =
       call_.collective == Collective::gather || (call_.collective == Collective::reduce && !sliced_);
   return rank_ == call_.root || !only_root_reads;

@@ -160,7 +160,8 @@ TEST_CASE("no algorithm completes a call with empty blocks unless all ranks have
 TEST_CASE("on a slow link, a latency that busy nodes have measured does not cost bytes") {
   const Call call{.count = 10'000, .order = Order::any};
   for (const double latency : {20e-6, 300e-6, 1.5e-3}) {
-    AlgorithmSelector selector(Runtime(), 4);
+    const Runtime runtime;
+    AlgorithmSelector selector(runtime, 4);
     selector.set_remote({.latency_s = latency, .seconds_per_byte = 8e-9});
     const AlgorithmChoice choice = selector.choose(call);
     CAPTURE(latency, text_of(choice));
