@@ -9,7 +9,7 @@ machine are compared: `near` if two cores exchange a cache line quickly, `far` i
 are more ranks than cores.
 
 With --nodes, the ranks are on simulated nodes and communicate by TCP, which needs root. Intel MPI does not
-run there.
+run there. tutti's variables apply: TUTTI_ENCRYPT=on times it with TLS, and TUTTI_MPI=off without MPI.
 """
 
 import contextlib
@@ -19,8 +19,10 @@ import json
 import os
 import random
 import select
+import signal
 import subprocess
 import tempfile
+import time
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Iterator
@@ -29,7 +31,7 @@ from statistics import median
 from typing import Any
 
 from measuring.data_files import add_results_option, write_results
-from measuring.hosts import SHAPE_HELP, Hosts, is_available, shape
+from measuring.hosts import MASTER, SHAPE_HELP, Hosts, is_available, shape
 from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, WITHOUT_SIZE, ratio_table
 from tutti_report.command_line import BUILD, ROOT, Failure, Parser, byte_count, list_of, positive, run_script
 from tutti_report.progress import Progress
@@ -43,6 +45,7 @@ VARIABLES = {
     "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     "TUTTI_TUNING_FILE": "off",
 }
+PATIENCE = 300  # seconds for a cell, after which a library counts as hanging
 # Microseconds by cell, size and state, then by library, then by turn.
 Times = dict[tuple[str, int, str], dict[str, dict[int, float]]]
 
@@ -104,12 +107,12 @@ def launch(library: Library, ranks: int, hosts: Hosts | None) -> tuple[list[str 
         variables = {
             "OMPI_MCA_plm_rsh_agent": agent,
             "PRTE_MCA_plm_ssh_agent": agent,
-            "OMPI_MCA_pml": os.environ.get("OMPI_MCA_pml", "ob1"),  # noqa: SIM112
+            "OMPI_MCA_pml": "ob1",
             "OMPI_MCA_btl": "^ofi,openib,uct",
             "OMPI_MCA_btl_tcp_if_include": "net0",
             "OMPI_MCA_mpi_yield_when_idle": str(int(ranks > len(os.sched_getaffinity(0)))),
         }
-    return [*words, "-n", str(ranks)], variables
+    return [*words, "-n", str(ranks)], variables | {"MASTER_ADDR": MASTER}
 
 
 class Job:
@@ -128,7 +131,7 @@ class Job:
         words, variables = launch(library, ranks, hosts)
         self._process = subprocess.Popen(
             [*words, library.program, path],
-            env=os.environ | VARIABLES | library.variables | variables,
+            env=os.environ | VARIABLES | variables | library.variables,
             stdin=subprocess.DEVNULL,
         )
         stack.callback(self._end)
@@ -144,7 +147,10 @@ class Job:
             os.write(pipe, f"{line}\n".encode())
 
     def _answer(self) -> dict[str, float]:
+        deadline = time.monotonic() + PATIENCE
         while not select.select([self._answers], [], [], 0.2)[0]:
+            if time.monotonic() > deadline:
+                raise Failure(f"the job of {self.name} has not answered for {PATIENCE} s")
             if self._process.poll() is not None:
                 raise Failure(f"the job of {self.name} has ended with status {self._process.returncode}")
         return dict(json.loads(os.read(self._answers, 4096)))
@@ -220,6 +226,7 @@ def read_options() -> Namespace:
     add("--ranks", type=positive, default=2, help="on one node [2]")
     add("--nodes", metavar="SHAPE", type=shape, help=f"replaces --ranks; {SHAPE_HELP}")
     add("--rate", metavar="BANDWIDTH", help="of each node's link, such as 1gbit [no limit]")
+    add("--fabric", action="store_true", help="joins the nodes by UCX's shared memory, which imitates RDMA")
     add("--rounds", type=positive, default=5, help="each has two turns in every cell [5]")
     add_results_option(parser)
     options, others = parser.parse()
@@ -229,6 +236,9 @@ def read_options() -> Namespace:
         parser.error(f"unknown cell '{unknown[0]}'")
     if options.rate and not options.nodes:
         parser.error("--rate needs --nodes")
+    has_prefix = any("=" in library for library in options.mpi or [])
+    if options.fabric and (has_prefix or options.rate or not options.nodes):
+        parser.error("--fabric needs --nodes, and works only with the Open MPI of mpirun and without --rate")
     if options.nodes and not is_available():
         parser.error("simulated nodes need root, iproute2 and nftables")
     if options.ranks < 2:
@@ -241,6 +251,7 @@ def read_options() -> Namespace:
 
 def main() -> None:
     options = read_options()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the jobs are ended
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(options.nodes)) if options.nodes else None
         if hosts:
@@ -248,13 +259,16 @@ def main() -> None:
             if options.rate:
                 hosts.limit_links(options.rate)
         libraries = compile_programs(options, Path(directory))
+        if hosts and options.fabric:
+            for library in libraries:
+                library.variables |= hosts.fabric()
         names = [library.name for library in libraries]
         results = list(compared(measure(options, libraries, hosts), names[1:]))
     if not results:
         raise Failure("other processes have disturbed all samples; run the benchmark on an idle machine")
     settings = {"libraries": names, "interface": options.interface, "ranks": options.ranks}
     if options.nodes:
-        settings |= {"nodes": options.nodes, "rate": options.rate}
+        settings |= {"nodes": options.nodes, "rate": options.rate, "fabric": options.fabric}
     write_results(options.results, settings, results)
     for state in sorted({result["state"] for result in results}):
         print(f"\nThe fastest MPI library's time divided by tutti's, in the state {state}:\n")

@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 
 from measuring.data_files import add_results_option, write_results
-from measuring.hosts import UCX, Hosts, is_available
+from measuring.hosts import Hosts, is_available
 from measuring.results import markdown_table
 from tutti_report.command_line import BUILD, ROOT, Failure, byte_count, list_of, positive, run_script, warn
 from tutti_report.content import size as size_text
@@ -87,10 +87,7 @@ def contenders_on(hosts, build):
     else:
         warn("Gloo is left out, since this Python has no PyTorch")
     contenders["bare socket"] = without_launcher(compiled("socket", "c++", "-DPLAIN_SOCKET", "-march=native"))
-    subprocess.check_call(
-        ["cc", "-shared", "-fPIC", ROOT / "tests/hosts/fabric.c", "-o", hosts.folder / "fabric.so"]
-    )
-    fabric = UCX | {"UCX_TLS": "sysv,cma,self", "LD_PRELOAD": hosts.folder / "fabric.so"}
+    fabric = hosts.fabric()
     return contenders | {
         "tutti over UCX": under_open_mpi(tutti, **fabric),
         "Open MPI over UCX": under_open_mpi(open_mpi, **fabric),

@@ -3,6 +3,7 @@ DeepSpeed's operator.
 
 Usage: torchrun --standalone --nproc-per-node 2 benchmarks/collectives/latency.py
            [collectives] [operators] [llama]
+       benchmarks/on-hosts 2 100gbit python benchmarks/collectives/latency.py collectives
 
 Each time is the median of seven rounds, and each round has the mean time of a call on the slower rank.
 DeepSpeed is measured if it is installed (scripts/setup --frameworks); it compiles its operator at the first
@@ -82,7 +83,7 @@ def collectives_of(size, rank):
 
 def collectives(groups):
     ratios = {}
-    for size in (KIB, 64 * KIB, 4 * MIB):
+    for size in (KIB, 64 * KIB, MIB, 4 * MIB):
         for title, collective in collectives_of(size, distributed.get_rank()).items():
             names = ["tutti", "gloo", "fake"] if title == "all_reduce" else ["tutti", "gloo"]
             found = medians(
@@ -95,6 +96,7 @@ def collectives(groups):
             report(f"{title}, {size // KIB} KiB", found)
     worst = min(ratios, key=ratios.get)
     report("worst cell against Gloo", {worst: ratios[worst]})
+    report("geometric mean against Gloo", {"gloo/tutti": statistics.geometric_mean(ratios.values())})
 
 
 def operators(groups):
@@ -156,6 +158,8 @@ def llama():
 if __name__ == "__main__":
     torch.set_num_threads(1)
     parts = sys.argv[1:] or ["collectives", "operators", "llama"]
+    if "OMPI_COMM_WORLD_RANK" in os.environ:
+        os.environ.update(RANK=os.environ["OMPI_COMM_WORLD_RANK"], WORLD_SIZE="2")
     distributed.init_process_group("gloo")
     all_groups = {name: distributed.new_group(backend=name) for name in ("tutti", "gloo", "fake")}
     for part in (collectives, operators):

@@ -6,9 +6,9 @@ import sys
 from tutti_report.command_line import ROOT
 
 sys.path += [str(ROOT / "tests/hosts"), str(ROOT / "tests/support")]
-from network import MASTER, UCX, Hosts, is_available, parse_shape, wait_until  # noqa: E402
+from network import MASTER, Hosts, is_available, parse_shape, wait_until  # noqa: E402
 
-__all__ = ["MASTER", "SHAPE_HELP", "UCX", "Hosts", "is_available", "shape", "wait_until"]
+__all__ = ["MASTER", "SHAPE_HELP", "Hosts", "is_available", "shape", "wait_until"]
 SHAPE_HELP = (
     "4 is four nodes with a rank each, 6+6 two nodes with six ranks each, and 1+1/2+3 two sites of two nodes"
 )

@@ -6,8 +6,8 @@ import signal
 from collections import Counter
 
 import pytest
-from network import UCX, Hosts, wait_until
-from programs import ROOT, TUTTI, assert_lines, run
+from network import Hosts, wait_until
+from programs import TUTTI, assert_lines
 
 pytestmark = pytest.mark.root
 ENDLESS_CALLS = (TUTTI, "bench", "-b", "8M", "-e", "8M", "-c", 0, "-N", 0)
@@ -129,10 +129,9 @@ def test_the_level_info_shows_the_network_and_each_choice_once():
 
 @pytest.mark.mpi("openmpi")
 @pytest.mark.parametrize(("is_fabric", "kib"), [(True, 512), (False, 60)])
-def test_mpi_gets_long_messages_only_on_a_network_that_is_not_ip(folder, is_fabric, kib):
-    run("cc", "-shared", "-fPIC", ROOT / "tests/hosts/fabric.c", "-o", "fabric.so")
-    fabric = UCX | {"UCX_TLS": "sysv,self", "LD_PRELOAD": folder / "fabric.so"}
+def test_mpi_gets_long_messages_only_on_a_network_that_is_not_ip(is_fabric, kib):
     with Hosts(2) as hosts:
+        fabric = hosts.fabric("sysv,self")
         for type in ("f32", "bf16"):
             explain = (TUTTI, "explain", "--bytes", "8M", "--type", type, "--algorithm", "direct")
             job = hosts.start_mpirun(*explain, **(fabric if is_fabric else {"TUTTI_TCP": "off"}))

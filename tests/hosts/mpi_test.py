@@ -7,8 +7,8 @@ import signal
 
 import pytest
 from jobs import hash_in, ranks_in, saved_step
-from network import RECOVERY, UCX, wait_until, with_rdma_device
-from programs import BUILD, ROOT, TUTTI, assert_line, assert_lines, run, text_of
+from network import RECOVERY, wait_until, with_rdma_device
+from programs import BUILD, TUTTI, assert_line, assert_lines, text_of
 
 pytestmark = [pytest.mark.root, pytest.mark.mpi("openmpi")]
 TWO_BY_TWO = (1, 1, 2, 2)
@@ -93,9 +93,8 @@ def test_an_rdma_device_that_mpi_leaves_idle_gets_one_warning(hosts, tcp):
 
 @pytest.mark.long("networks")
 @pytest.mark.parametrize("variables", [{}, {"TUTTI_INTERFACE": "net0"}])
-def test_gradients_stay_on_a_network_that_is_not_ip(hosts, folder, variables):
-    run("cc", "-shared", "-fPIC", ROOT / "tests/hosts/fabric.c", "-o", "fabric.so")
-    fabric = UCX | {"UCX_TLS": "sysv,self", "LD_PRELOAD": folder / "fabric.so"}
+def test_gradients_stay_on_a_network_that_is_not_ip(hosts, variables):
+    fabric = hosts.fabric("sysv,self")
     # On one processor, MPI's latency is as high as that of TCP.
     info = ("taskset", "-c", min(os.sched_getaffinity(0)), *with_rdma_device(), TUTTI, "info")
     job = hosts.start_mpirun(*info, places=(1, 2), TUTTI_LOG_LEVEL="info", **fabric, **variables)

@@ -366,6 +366,13 @@ exec ip netns exec {self._prefix}-$host unshare --uts --mount \\
             for rank, host in enumerate(places)
         ]
 
+    def fabric(self, transports="sysv,cma,self"):
+        """Returns the variables with which Open MPI reaches these hosts through UCX's shared memory."""
+        library = self.folder / "fabric.so"
+        subprocess.check_call(["cc", "-shared", "-fPIC", Path(__file__).with_name("fabric.c"), "-o", library])
+        # UCX would not poll a transport before a signal arrives, which cannot cross network namespaces.
+        return UCX | {"UCX_TLS": transports, "UCX_ADAPTIVE_PROGRESS": "n", "LD_PRELOAD": str(library)}
+
     def open_mpi_settings(self, network="net0"):
         """Returns the MCA parameters with which Open MPI reaches these hosts, and sends messages
         over `network`."""

@@ -8,9 +8,8 @@ import sys
 import pytest
 from jobs import hash_in
 from launch_test import JOB, result_in
-from network import UCX
 from network import Hosts
-from programs import ANY_FAILURE, BUILD, ROOT, TUTTI, Background, assert_lines, from_conda_forge, mpirun, run
+from programs import ANY_FAILURE, BUILD, TUTTI, Background, assert_lines, from_conda_forge, mpirun, run
 from slurm import slurm_on
 
 pytestmark = [
@@ -109,10 +108,9 @@ def test_every_launcher_trains_the_same_models(name, reported, library, expected
     assert_lines(output, never=["tutti.*warning", "UCX +WARN"])
 
 
-def test_a_network_that_is_not_ip_carries_all_gradients(expected, tmp_path):
-    run("cc", "-shared", "-fPIC", ROOT / "tests/hosts/fabric.c", "-o", tmp_path / "fabric.so")
-    variables = UCX | {"UCX_TLS": "sysv,self", "LD_PRELOAD": tmp_path / "fabric.so"}
+def test_a_network_that_is_not_ip_carries_all_gradients(expected):
     with Hosts(2) as hosts:
+        variables = hosts.fabric("sysv,self")
         output = output_of([hosts.start_mpirun(*JOB, places=(1, 1, 2, 2), **variables)])
         assert hosts.sent_bytes(2, "net0") < 200_000
     result = result_in(output)
