@@ -65,6 +65,18 @@ bool encrypts_without_mpi(const Job& job) {
 
 }  // namespace
 
+Comparison compare_with_mpi(const NetworkCost& by_mpi, const std::function<NetworkCosts()>& measure) {
+  constexpr int attempts = 3;
+  Comparison result{.is_slower = true};
+  for (int attempt = 0; attempt < attempts && result.is_slower; ++attempt) {
+    result.costs = measure();
+    const NetworkCost cost = result.costs.slowest().value_or(NetworkCost{});
+    result.is_slower =
+        cost.latency > 1.5 * by_mpi.latency || cost.seconds_per_byte > 2 * by_mpi.seconds_per_byte;
+  }
+  return result;
+}
+
 Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_tcp, const base::Log& log) {
   if (job.watch() && job.watch()->connector().encrypts() && !job.has_one_node())
     return connect_encrypted(job);
@@ -88,15 +100,12 @@ Network connect_ranks(const Job& job, std::span<const Rank> sites, bool allows_t
           problem);
     return network;
   }
-  const NetworkCosts costs = job.measure_network(*tcp.transport, sites);
-  const NetworkCost cost = costs.slowest().value_or(NetworkCost{});
+  const auto [costs, is_slower] =
+      compare_with_mpi(by_mpi, [&] { return job.measure_network(*tcp.transport, sites); });
   if (job.rank() == 0)
     log(base::Level::info, "messages between nodes take {:.1f} us by MPI, and {:.1f} us by TCP",
-        by_mpi.latency.count() * 1e6, cost.latency.count() * 1e6);
-  // Both are measured for a short time only, so small differences mean nothing. MPI is much faster if it uses
-  // several networks at once.
-  if (cost.latency > 1.5 * by_mpi.latency || cost.seconds_per_byte > 2 * by_mpi.seconds_per_byte)
-    return network;
+        by_mpi.latency.count() * 1e6, costs.slowest().value_or(NetworkCost{}).latency.count() * 1e6);
+  if (is_slower) return network;
   return {transport::make_mixed_transport(std::move(network.transport), std::move(tcp.transport),
                                           job.node_leader()),
           costs, tcp.connections, true};

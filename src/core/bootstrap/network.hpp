@@ -1,5 +1,6 @@
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <span>
 
@@ -24,6 +25,16 @@ struct Network {
   /// them.
   bool is_encrypted = false;
 };
+
+/// The result of compare_with_mpi().
+struct Comparison {
+  NetworkCosts costs = {};  ///< of TCP
+  bool is_slower = false;
+};
+
+/// Tells whether TCP is clearly slower than MPI, as it is if MPI uses several networks at once. A measurement
+/// is short, and another process can spoil it. That would slow down the whole job, so a bad one is repeated.
+Comparison compare_with_mpi(const NetworkCost& by_mpi, const std::function<NetworkCosts()>& measure);
 
 /// Connects all ranks of a job. Collective.
 ///
