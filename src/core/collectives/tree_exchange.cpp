@@ -12,6 +12,12 @@ void TreeExchange::add_edge(Rank peer, std::span<const std::byte> sent, std::spa
   edges_.push_back({peer, sent, received});
 }
 
+/// On a short link, one connection is fastest for such short messages, since the answers carry the
+/// acknowledgements.
+bool TreeExchange::is_near() const {
+  return communicator_.transport().flows().is_total;
+}
+
 void TreeExchange::start() {
   has_started_ = true;
   if (memory_) sends_.keep_alive(memory_);
@@ -21,7 +27,7 @@ void TreeExchange::start() {
                                                communicator_.runtime().options.message_bytes)
                                  .messages;
     if (memory_) messages.keep_alive(memory_);
-    messages.receive(edge.peer, edge.received);
+    is_near() ? messages.receive_whole(edge.peer, edge.received) : messages.receive(edge.peer, edge.received);
   }
   send_what_is_due();
 }
@@ -31,7 +37,7 @@ bool TreeExchange::send_what_is_due() {
   bool has_sent = false;
   for (Edge& edge : edges_) {
     if (edge.has_sent || (!receives_.empty() && receives_.front().peer != edge.peer)) continue;
-    sends_.send(edge.peer, edge.sent);
+    is_near() ? sends_.send_whole(edge.peer, edge.sent) : sends_.send(edge.peer, edge.sent);
     has_sent = edge.has_sent = true;
   }
   return has_sent;

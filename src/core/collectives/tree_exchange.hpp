@@ -57,6 +57,7 @@ class TreeExchange {
     PeerMessages messages;
   };
 
+  bool is_near() const;
   void start();
   bool send_what_is_due();
 

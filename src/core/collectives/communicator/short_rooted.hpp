@@ -19,7 +19,7 @@ inline constexpr std::string_view short_rooted_name = "call tree";
 bool is_short_rooted(const Call& call, const Topology& topology);
 
 /// Creates the task of a broadcast, a reduce, a gather or a scatter. The root of a reduce gathers the
-/// contributions, and adds them in canonical order.
+/// contributions, and adds them in the order that the call asks for.
 std::unique_ptr<Task> make_short_rooted_task(BackendContext& communicator, const Call& call,
                                              std::uint32_t sequence);
 

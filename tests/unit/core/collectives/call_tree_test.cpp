@@ -151,6 +151,28 @@ TEST_CASE("a tiny call with a root takes two messages for each other rank") {
   }
 }
 
+TEST_CASE("a tiny reduce adds level by level, in as few messages") {
+  constexpr Rank ranks = 11;
+  const auto value_of = [](Rank rank, std::size_t i) {
+    return 1 / static_cast<float>(3 + 7 * static_cast<std::size_t>(rank) + i);
+  };
+  std::vector<float> expected(40);
+  for (std::size_t i = 0; i < expected.size(); ++i) {
+    const auto of = [&](Rank rank) { return value_of(rank, i); };
+    const float first_node = (of(0) + of(3)) + (of(6) + of(9));
+    const float second_node = (of(1) + of(4)) + (of(7) + of(10));
+    const float third_node = (of(2) + of(5)) + of(8);
+    expected[i] = ((first_node + second_node) + third_node) / ranks;
+  }
+  const Rank root = GENERATE(0, 4, 8);
+  CHECK(messages_of(dealt_out(ranks, 3), [&](Communicator& group) {
+          std::vector<float> data(expected.size());
+          for (std::size_t i = 0; i < data.size(); ++i) data[i] = value_of(group.rank(), i);
+          group.reduce(data, Op::average, root);
+          base::require(group.rank() != root || data == expected, "wrong bits");
+        }) == 2 * (ranks - 1));
+}
+
 TEST_CASE("an alltoallv of short blocks takes one message for each pair of ranks") {
   for (const std::size_t count : {0U, 6U, 5000U}) {
     CHECK(messages_of(dealt_out(4, 4), [&](Communicator& group) {
@@ -166,7 +188,11 @@ TEST_CASE("calls with a root are right on both sides of the sizes at which their
     run_local(static_cast<Rank>(nodes.size()), {.shared_memory = true, .nodes = nodes},
               [](Communicator& group) {
                 Rank root = 0;
-                for (const std::size_t count : {0U, 1U, 240U, 241U, 256U, 257U, 16'384U, 16'385U}) {
+                const auto others = static_cast<std::size_t>(group.size() - 1);
+                std::vector<std::size_t> counts{0, 1};
+                for (const std::size_t most : {std::size_t{1024}, 4096 / others, 16'384 / others})
+                  counts.insert(counts.end(), {most, most + 1});
+                for (const std::size_t count : counts) {
                   for (const RootedCall& call : rooted_calls()) call(group, ++root % group.size(), count);
                 }
               });
