@@ -11,8 +11,13 @@
 namespace tutti::net {
 namespace {
 
-/// Bytes that are encrypted or decrypted at a time: few enough to stay in the cache until they are copied.
-constexpr std::size_t tls_batch_bytes = 64 << 10;
+/// Bytes that are encrypted or decrypted at a time: few enough to stay in the cache until they are copied,
+/// and to fit into one packet of the segmentation offload with their headers.
+constexpr std::size_t tls_batch_bytes = 60 << 10;
+constexpr std::size_t encrypted_batch_bytes = 64 << 10;
+
+/// A TLS record costs as much time as copying many times this size, so shorter writes become one record.
+constexpr std::size_t joined_bytes = 4 << 10;
 
 /// `error` is an errno, or 0 for the end of the input. EPIPE means that the other end has closed in order.
 Stream::End end_after(int error) {
@@ -68,7 +73,7 @@ auto Stream::with_tls(const Call& call) -> decltype(call()) {
 
 /// Passes input from the socket to `tls_`. Returns false if there is none.
 bool Stream::receive_encrypted() {
-  std::array<std::byte, tls_batch_bytes> batch;  // NOLINT(cppcoreguidelines-pro-type-member-init)
+  std::array<std::byte, encrypted_batch_bytes> batch;  // NOLINT(cppcoreguidelines-pro-type-member-init)
   const std::size_t count = receive(batch);
   tls_->add_input(std::span(batch).first(count));
   return count > 0;
@@ -76,7 +81,7 @@ bool Stream::receive_encrypted() {
 
 /// Passes the output of `tls_` to the socket, and keeps what does not fit.
 void Stream::collect_encrypted() {
-  std::array<std::byte, tls_batch_bytes + 1024> batch;  // NOLINT(cppcoreguidelines-pro-type-member-init)
+  std::array<std::byte, encrypted_batch_bytes> batch;  // NOLINT(cppcoreguidelines-pro-type-member-init)
   while (const std::size_t count = tls_->take_output(batch)) {
     const auto bytes = std::span(batch).first(count);
     const auto rest = bytes.subspan(has_output() ? 0 : transmit(bytes));
@@ -104,7 +109,7 @@ bool Stream::handshake() {
 
 void Stream::stop_tls() {
   if (!tls_) return;
-  unread_.resize(tls_batch_bytes);
+  unread_.resize(encrypted_batch_bytes);
   unread_.resize(tls_->take_input(unread_));
   unread_.shrink_to_fit();
   tls_.reset();
@@ -164,8 +169,14 @@ std::size_t Stream::write(std::span<const std::byte> first, std::span<const std:
   if (!tls_) return transmit(first, second);
   return with_tls([&] {
     const auto part = second.first(std::min(second.size(), tls_batch_bytes));
-    tls_->write(first);
-    tls_->write(part);
+    if (first.size() + part.size() <= joined_bytes) {
+      std::array<std::byte, joined_bytes> joined;  // NOLINT(cppcoreguidelines-pro-type-member-init)
+      std::copy(part.begin(), part.end(), std::copy(first.begin(), first.end(), joined.begin()));
+      tls_->write(std::span(joined).first(first.size() + part.size()));
+    } else {
+      tls_->write(first);
+      tls_->write(part);
+    }
     collect_encrypted();
     return first.size() + part.size();
   });
