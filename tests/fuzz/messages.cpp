@@ -192,7 +192,7 @@ void run(const Input& input) {
     stream.flush();
     if (!receives.empty()) attempt([&] { receives.back().test(); });
     attempt([&] {
-      while (const auto taken = ranks->take_message())
+      while (const auto taken = ranks->take_message({}))
         check(taken->peer > 0 && taken->peer < ranks->size(), "a message is from a rank of its communicator");
     });
     attempt([&] { detector.check_operation(1, Seconds(1), next_inquiry, [] { return "it waits"; }); });

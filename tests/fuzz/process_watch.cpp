@@ -77,7 +77,7 @@ void run(const Input& input) {
           "a loss can be described");
   }
   try {
-    while (const auto message = real_rank.connections->take(key, TcpConnections::Kind::control))
+    while (const auto message = real_rank.connections->take_control(key))
       check(real_rank.is_peer(message->peer), "a relayed message is from another rank");
   } catch (const std::bad_alloc&) {
     // take() also reads the connections for messages, where a rank is trusted with the size of its message.

@@ -32,12 +32,16 @@ class Faulty final : public Decorator {
     return delayed(below_->receive(peer, tag, opening, data, bytes));
   }
 
-  RequestId send_message(UserMessage message) override {
-    count(message.peer);
-    return delayed(below_->send_message(std::move(message)));
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    count(peer);
+    const RequestId id = below_->send_message(peer, tag, data);
+    below_->keep_rest(id);
+    return delayed(id);
   }
 
-  std::optional<UserMessage> take_message() override { return below_->take_message(); }
+  std::optional<UserMessage> take_message(std::optional<Rank> awaited) override {
+    return below_->take_message(awaited);
+  }
 
   std::vector<Rank> lost_ranks() override {
     return plan_.lost_ranks ? plan_.lost_ranks() : below_->lost_ranks();

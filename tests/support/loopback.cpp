@@ -262,13 +262,15 @@ class Endpoint final : public Transport {
     return post(std::move(message));
   }
 
-  RequestId send_message(UserMessage message) override {
-    note_sent(message.peer, message.bytes);
-    hub_->put_message(rank_, std::move(message));
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    note_sent(peer, data.size());
+    hub_->put_message(rank_, copied_message(peer, tag, data));
     return slots_.add(std::make_shared<Message>(Message{.is_send = true, .done = true}));
   }
 
-  std::optional<UserMessage> take_message() override { return hub_->take_message(rank_); }
+  std::optional<UserMessage> take_message(std::optional<Rank> /*awaited*/) override {
+    return hub_->take_message(rank_);
+  }
 
   bool test(RequestId id) override {
     const bool done = hub_->done(*slots_[id]);

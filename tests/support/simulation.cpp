@@ -195,11 +195,13 @@ class SimulatedTransport final : public transport::Transport {
 
   bool cancel(RequestId id) noexcept override { return id == sent || below_.cancel(id); }
 
-  RequestId send_message(transport::UserMessage message) override {
-    return below_.send_message(std::move(message));
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    return below_.send_message(peer, tag, data);
   }
 
-  std::optional<transport::UserMessage> take_message() override { return below_.take_message(); }
+  std::optional<transport::UserMessage> take_message(std::optional<Rank> awaited) override {
+    return below_.take_message(awaited);
+  }
 
   /// Control messages take no time, and wake nobody.
   void send_control(const transport::ControlMessage& message) noexcept override {

@@ -289,15 +289,15 @@ void ProgressEngine::poll() {
   if (poll_library_) poll_library_();
 }
 
-/// Like advance_pending(), but lets MPI make progress if nothing else has for a while. A thread that still
-/// spins polls rarely, because the poll delays its reaction.
+/// Like advance_pending(), but lets MPI make progress if nothing else has for a while. A thread that does
+/// not sleep yet polls rarely, because the poll delays its reaction.
 bool ProgressEngine::advance_all() {
   if (advance_pending()) {
     idle_passes_ = 0;
     return true;
   }
   const bool is_due = ++idle_passes_ % passes_before_poll == 0;
-  if (is_due || !has_work() || idle_passes_ > std::max(passes_before_poll, limits_.spins)) poll();
+  if (is_due || !has_work() || idle_passes_ > limits_.spins + limits_.yields) poll();
   return false;
 }
 

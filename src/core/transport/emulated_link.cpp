@@ -54,11 +54,13 @@ class Shaped final : public Decorator {
     return messages_.add({.stage = Stage::below, .below = below});
   }
 
-  RequestId send_message(UserMessage message) override {
-    return admit({.peer = message.peer, .of_program = message, .bytes = message.bytes});
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    return admit({.peer = peer, .of_program = copied_message(peer, tag, data), .bytes = data.size()});
   }
 
-  std::optional<UserMessage> take_message() override { return below_->take_message(); }
+  std::optional<UserMessage> take_message(std::optional<Rank> awaited) override {
+    return below_->take_message(awaited);
+  }
 
   bool test(RequestId id) override {
     release_due();
@@ -115,7 +117,10 @@ class Shaped final : public Decorator {
   void hand_down(Message& message) {
     message.stage = Stage::lost;
     if (message.of_program) {
-      message.below = below_->send_message(*message.of_program);
+      const UserMessage& copy = *message.of_program;
+      message.below = below_->send_message(copy.peer, copy.tag, {copy.data.get(), copy.bytes});
+      below_->keep_rest(message.below);
+      message.of_program.reset();
       message.stage = Stage::below;
       return;
     }

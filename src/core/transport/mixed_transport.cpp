@@ -44,22 +44,18 @@ class MixedTransport final : public Transport {
 
   Flows flows() const override { return between_->flows(); }
 
-  RequestId send_message(UserMessage message) override {
-    if (is_remote(message.peer)) return between_->send_message(std::move(message)) << 1U | 1U;
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    if (is_remote(peer)) return between_->send_message(peer, tag, data) << 1U | 1U;
     has_sent_within_ = true;
-    return within_->send_message(std::move(message)) << 1U;
-  }
-
-  RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
-    return is_remote(peer) ? between_->send_from(peer, tag, data) << 1U | 1U
-                           : Transport::send_from(peer, tag, data);
+    return within_->send_message(peer, tag, data) << 1U;
   }
 
   void keep_rest(RequestId id) noexcept override { owner(id).keep_rest(id >> 1U); }
 
-  std::optional<UserMessage> take_message() override {
-    std::optional<UserMessage> message = has_neighbors_ ? within_->take_message() : std::nullopt;
-    return message ? message : between_->take_message();
+  std::optional<UserMessage> take_message(std::optional<Rank> awaited) override {
+    const bool looks_within = has_neighbors_ && !(awaited && is_remote(*awaited));
+    std::optional<UserMessage> message = looks_within ? within_->take_message(awaited) : std::nullopt;
+    return message ? message : between_->take_message(awaited);
   }
 
   bool is_message_arriving(Rank from) const override { return within_->is_message_arriving(from); }

@@ -32,19 +32,14 @@ class TracedTransport final : public Decorator {
     return id;
   }
 
-  RequestId send_message(UserMessage message) override {
-    return traced_send(message.peer, user_stream, message.bytes,
-                       [&] { return below_->send_message(std::move(message)); });
-  }
-
-  RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
-    return traced_send(peer, user_stream, data.size(), [&] { return below_->send_from(peer, tag, data); });
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    return traced_send(peer, user_stream, data.size(), [&] { return below_->send_message(peer, tag, data); });
   }
 
   void keep_rest(RequestId id) noexcept override { below_->keep_rest(id); }
 
-  std::optional<UserMessage> take_message() override {
-    std::optional<UserMessage> message = below_->take_message();
+  std::optional<UserMessage> take_message(std::optional<Rank> awaited) override {
+    std::optional<UserMessage> message = below_->take_message(awaited);
     if (message && message->bytes_after == 0)
       record_arrival(
           {message->peer, message->whole_bytes(), next_id(message->peer, user_stream, false), Trace::now()});

@@ -163,7 +163,7 @@ inline std::shared_ptr<std::byte[]> allocate_payload(std::size_t bytes) {
 /// Copies `data` into a newly allocated message.
 inline UserMessage copied_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
   UserMessage message{peer, tag, data.size(), allocate_payload(data.size())};
-  std::ranges::copy(data, message.data.get());
+  std::copy_n(data.data(), data.size(), message.data.get());
   return message;
 }
 
@@ -190,22 +190,18 @@ class Transport : private base::NonCopyable {
   virtual RequestId receive(Rank peer, Tag tag, const Signature* opening, void* data, std::size_t bytes) = 0;
 
   /// Starts to send a point-to-point message. It needs no matching receive: it completes while the peer calls
-  /// take_message(), if not earlier.
-  virtual RequestId send_message(UserMessage message) = 0;
-
-  /// Like send_message(), but the transport may use `data` itself until the send is complete or cancelled, or
+  /// take_message(), if not earlier. The transport may use `data` until the send is complete or cancelled, or
   /// until keep_rest() is called.
-  virtual RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) {
-    return send_message(copied_message(peer, tag, data));
-  }
+  virtual RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) = 0;
 
-  /// Copies what send_from() has not sent yet, so that the caller may reuse its buffer.
+  /// Copies what send_message() has not sent yet, so that the caller may reuse its buffer.
   virtual void keep_rest(RequestId /*id*/) noexcept {}
 
   /// Returns the next point-to-point message that has arrived, or the next part of one, from any source and
   /// with any tag, or nothing if there is none. Messages from the same sender are returned in the order in
-  /// which they were sent.
-  virtual std::optional<UserMessage> take_message() = 0;
+  /// which they were sent. If a rank is `awaited`, the transport need not look for new messages of the
+  /// others.
+  virtual std::optional<UserMessage> take_message(std::optional<Rank> awaited) = 0;
 
   /// Tells a trace of a point-to-point message that travels through shared memory instead.
   virtual void note_message_beside(Rank /*peer*/, std::size_t /*bytes*/, bool /*is_send*/) {}

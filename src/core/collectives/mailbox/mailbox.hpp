@@ -124,7 +124,8 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
   void post(ReceiveRequest& request);
   bool collect(bool empties_inbox);
   bool read_inbox(bool empties_inbox, std::uint32_t most_parts);
-  void read_transport();
+  std::optional<Rank> only_awaited_rank();
+  bool read_transport();
   bool finish_receives();
 
   // requests.cpp opens and ends the requests, and finds those that can no longer complete.
@@ -162,6 +163,7 @@ class Mailbox final : public Service, public std::enable_shared_from_this<Mailbo
   Seconds next_check_{0};
   Seconds next_warning_{0};
   std::uint32_t passes_ = 0;
+  std::uint32_t looks_ = 0;  ///< calls of only_awaited_rank()
   bool is_closed_ = false;
 };
 

@@ -12,6 +12,8 @@ namespace {
 /// The most parts that one pass takes from the inbox, so that other operations are not held up.
 constexpr std::uint32_t parts_per_pass = 64;
 
+constexpr std::uint32_t looks_between_rounds = 8;
+
 }  // namespace
 
 void Mailbox::receive(const MessageCall& call, std::span<std::byte> data, const Envelope& envelope) {
@@ -90,7 +92,7 @@ bool Mailbox::collect(bool empties_inbox) {
   const std::exception_ptr error = progress_->error_of([&] {
     try {
       progressed = inbox_ != nullptr && read_inbox(empties_inbox, parts_per_pass);
-      if (uses_transport_ || inbox_->has_detours()) read_transport();
+      if (uses_transport_ || inbox_->has_detours()) progressed = read_transport() || progressed;
     } catch (const std::bad_alloc&) {
       base::fail<SystemError>("{} has no memory for a message that is arriving; free some, and receive again",
                               transport().describe(transport().rank()));
@@ -101,8 +103,20 @@ bool Mailbox::collect(bool empties_inbox) {
   return progressed;
 }
 
-void Mailbox::read_transport() {
-  while (taken_ || (taken_ = transport().take_message())) {
+/// The sender of the only open request, if that is a receive. Looking for its messages alone is faster. The
+/// others may be waiting to get rid of theirs, so every few calls return nothing.
+std::optional<Rank> Mailbox::only_awaited_rank() {
+  if (open_.size() != 1 || open_.front()->call.is_send || ++looks_ % looks_between_rounds == 0) return {};
+  if (inbox_ != nullptr && inbox_->has_detours()) return {};
+  return open_.front()->call.peer;
+}
+
+/// Returns whether anything has arrived.
+bool Mailbox::read_transport() {
+  const std::optional<Rank> awaited = only_awaited_rank();
+  bool has_taken = false;
+  while (taken_ || (taken_ = transport().take_message(awaited))) {
+    has_taken = true;
     const Rank from = taken_->peer;
     const bool is_detour = inbox_of(from) != nullptr;
     if (is_detour) read_inbox(/*empties_inbox=*/true, inbox_->capacity());
@@ -114,8 +128,9 @@ void Mailbox::read_transport() {
     if (is_detour && is_last) inbox_->count_detour(neighbor(from).member, -1, is_rest);
     is_first&& is_last ? matcher_.add(std::move(message)) : matcher_.add_part(message);
     // Looking for more would delay the caller.
-    if (matcher_.has_complete() && !matcher_.is_waiting()) return;
+    if (matcher_.has_complete() && !matcher_.is_waiting()) break;
   }
+  return has_taken;
 }
 
 bool Mailbox::read_inbox(bool empties_inbox, std::uint32_t most_parts) {

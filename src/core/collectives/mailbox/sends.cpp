@@ -139,7 +139,7 @@ transport::RequestId Mailbox::transfer(Rank to, shm::Outgoing& message) {
   // The detour is counted first, so that the counters are never negative.
   if (inbox != nullptr) inbox->count_detour(node_->rank(), 1, is_rest);
   try {
-    const transport::RequestId id = transport().send_from(to, message.tag, message.rest);
+    const transport::RequestId id = transport().send_message(to, message.tag, message.rest);
     message = {.has_begun = true};
     if (inbox != nullptr) inbox->wake_sleepers();
     return id;

@@ -1,10 +1,11 @@
 #include "transport/mpi/message_channel.hpp"
 
 #include <algorithm>
-#include <array>
 #include <cstddef>
+#include <cstring>
 #include <utility>
 
+#include "base/bits.hpp"
 #include "base/error.hpp"
 
 namespace tutti::transport {
@@ -13,27 +14,40 @@ namespace {
 constexpr int header_tag = 0;
 constexpr int payload_tag = 1;
 
-/// MPI counts with int, so longer payloads are sent in parts.
-constexpr std::size_t payload_part_bytes = std::size_t{1} << 30;
+/// The longest payload that travels with its header.
+constexpr std::size_t short_bytes = 8000;
+
+/// The most parts of a message whose receives are posted at a time.
+constexpr std::size_t parts_in_flight = 16;
+
+struct Header {
+  std::uint64_t identity = 0;
+  std::uint64_t tag = 0;
+  std::uint64_t bytes = 0;
+
+  bool is_short() const { return bytes <= short_bytes; }
+
+  /// The size of the part that begins at `offset`. Parts fit into the cache, unless there would be hundreds,
+  /// which every probe would have to pass over. MPI counts with int.
+  std::size_t part_at(std::size_t offset) const {
+    return std::min(bytes - offset, std::clamp<std::size_t>(bytes / 256, 128 << 10, 1 << 30));
+  }
+};
+
+bool has_ended(MPI_Request& request, Rank peer) {
+  int done = 0;
+  const int code = MPI_Test(&request, &done, MPI_STATUS_IGNORE);
+  if (code != MPI_SUCCESS)
+    base::fail<PeerLostError>("a message to or from rank {} of the job failed: {}", peer,
+                              mpi_error_text(code));
+  return done != 0;
+}
 
 }  // namespace
 
-struct MessageChannel::Transfer {
-  struct Header {
-    std::uint64_t identity = 0;
-    std::uint64_t tag = 0;
-    std::uint64_t bytes = 0;
-    std::array<std::byte, 1000> short_payload = {};  ///< only its used part is sent
-
-    bool has_payload() const { return bytes <= short_payload.size(); }
-
-    int sent_bytes() const {
-      return static_cast<int>(offsetof(Header, short_payload) + (has_payload() ? bytes : 0));
-    }
-  };
-
-  Header header;
-  UserMessage message;
+struct MessageChannel::Send {
+  Rank peer = 0;
+  std::shared_ptr<std::byte[]> memory;     ///< the header and the payload
   std::vector<MPI_Request> requests = {};  ///< those that are not complete
 };
 
@@ -55,101 +69,113 @@ void MessageChannel::close(std::uint64_t identity) {
   inboxes_.erase(identity);
 }
 
-std::shared_ptr<MessageChannel::Transfer> MessageChannel::send(std::uint64_t identity, UserMessage message) {
+std::shared_ptr<MessageChannel::Send> MessageChannel::send(std::uint64_t identity, Rank peer,
+                                                           std::uint32_t tag,
+                                                           std::span<const std::byte> data) {
+  const Header header{identity, tag, data.size()};
+  auto send = std::make_shared<Send>(Send{peer, allocate_payload(sizeof header + data.size())});
+  // All memory is allocated first, because half a message cannot be taken back.
+  const std::size_t parts = header.is_short() ? 0 : base::ceil_div(data.size(), header.part_at(0));
+  send->requests.reserve(1 + parts);
+  std::vector<std::byte*> places(parts);
+  const auto start = [&](const std::byte* from, std::size_t bytes, int mpi_tag) {
+    mpi_check(MPI_Isend(from, static_cast<int>(bytes), MPI_BYTE, peer, mpi_tag, comm_,
+                        &send->requests.emplace_back(MPI_REQUEST_NULL)),
+              "MPI_Isend");
+  };
+  std::memcpy(send->memory.get(), &header, sizeof header);
+  std::byte* const payload = send->memory.get() + sizeof header;
+  if (header.is_short()) std::copy_n(data.data(), data.size(), payload);
   const std::scoped_lock lock(mutex_);
   outgoing_.remove_if([](const auto& earlier) { return earlier->requests.empty(); });
-  const Transfer::Header header{identity, message.tag, message.bytes};
-  Transfer& transfer =
-      *outgoing_.emplace_back(std::make_shared<Transfer>(Transfer{header, std::move(message)}));
-  if (header.has_payload())
-    std::copy_n(transfer.message.data.get(), header.bytes, transfer.header.short_payload.data());
-  MPI_Request request = MPI_REQUEST_NULL;
-  mpi_check(MPI_Isend(&transfer.header, header.sent_bytes(), MPI_BYTE, transfer.message.peer, header_tag,
-                      comm_, &request),
-            "MPI_Isend");
-  transfer.requests.push_back(request);
-  ++sent_counts_[static_cast<std::size_t>(transfer.message.peer)];
-  start_payload(transfer, false);
-  return outgoing_.back();
+  outgoing_.push_back(send);
+  start(send->memory.get(), sizeof header + (header.is_short() ? data.size() : 0), header_tag);
+  ++sent_counts_[static_cast<std::size_t>(peer)];
+  // A part takes the place of one that has been sent, if possible. New pages would cost more than the copy.
+  for (std::size_t part = 0, reused = 0; part < parts; ++part) {
+    const bool may_reuse = reused < part && has_ended(send->requests[1 + reused], peer);
+    places[part] = may_reuse ? places[reused++] : payload + (part - reused) * header.part_at(0);
+    const std::size_t offset = part * header.part_at(0);
+    std::memcpy(places[part], data.data() + offset, header.part_at(offset));
+    start(places[part], header.part_at(offset), payload_tag);
+  }
+  return send;
 }
 
-void MessageChannel::start_payload(Transfer& transfer, bool is_receive) {
-  const UserMessage& message = transfer.message;
-  if (transfer.header.has_payload()) {
-    if (is_receive) std::copy_n(transfer.header.short_payload.data(), message.bytes, message.data.get());
-    return;
-  }
-  for (std::size_t offset = 0; offset < message.bytes; offset += payload_part_bytes) {
-    std::byte* const part = message.data.get() + offset;
-    const auto bytes = static_cast<int>(std::min(message.bytes - offset, payload_part_bytes));
-    MPI_Request request = MPI_REQUEST_NULL;
-    mpi_check(is_receive ? MPI_Irecv(part, bytes, MPI_BYTE, message.peer, payload_tag, comm_, &request)
-                         : MPI_Isend(part, bytes, MPI_BYTE, message.peer, payload_tag, comm_, &request),
-              is_receive ? "MPI_Irecv" : "MPI_Isend");
-    transfer.requests.push_back(request);
-  }
-}
-
-bool MessageChannel::test(Transfer& transfer) {
+bool MessageChannel::test(Send& send) {
   const std::scoped_lock lock(mutex_);
-  return is_complete(transfer);
+  return is_complete(send);
 }
 
-bool MessageChannel::is_complete(Transfer& transfer) {
-  for (; !transfer.requests.empty(); transfer.requests.pop_back()) {
-    int done = 0;
-    const int code = MPI_Test(&transfer.requests.back(), &done, MPI_STATUS_IGNORE);
-    if (code != MPI_SUCCESS)
-      base::fail<PeerLostError>("a message to or from rank {} of the job failed: {}", transfer.message.peer,
-                                mpi_error_text(code));
-    if (done == 0) return false;
-  }
-  return true;
+bool MessageChannel::is_complete(Send& send) {
+  while (!send.requests.empty() && has_ended(send.requests.back(), send.peer)) send.requests.pop_back();
+  return send.requests.empty();
 }
 
-/// If a header has arrived, starts to receive its payload and returns true.
+void MessageChannel::post(std::list<Piece>& pieces, Rank from, int tag, std::size_t bytes) {
+  Piece& piece = pieces.emplace_back(Piece{allocate_payload(bytes)});
+  mpi_check(
+      MPI_Irecv(piece.memory.get(), static_cast<int>(bytes), MPI_BYTE, from, tag, comm_, &piece.request),
+      "MPI_Irecv");
+}
+
+/// If a header has arrived, starts to receive it and returns true.
 bool MessageChannel::accept_header() {
-  if (!unallocated_) {
-    int found = 0;
-    MPI_Status status;
-    mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, header_tag, comm_, &found, &status), "MPI_Iprobe");
-    if (found == 0) return false;
-    Transfer::Header header;
-    // This does not block: every MPI library sends so short a message eagerly.
-    mpi_check(
-        MPI_Recv(&header, sizeof header, MPI_BYTE, status.MPI_SOURCE, header_tag, comm_, MPI_STATUS_IGNORE),
-        "MPI_Recv");
-    unallocated_ = std::make_shared<Transfer>(
-        Transfer{header, {status.MPI_SOURCE, static_cast<std::uint32_t>(header.tag), header.bytes}});
-  }
-  unallocated_->message.data = allocate_payload(unallocated_->message.bytes);
-  start_payload(*incoming_.emplace_back(std::move(unallocated_)), true);
+  int found = 0;
+  MPI_Status status;
+  mpi_check(MPI_Iprobe(MPI_ANY_SOURCE, header_tag, comm_, &found, &status), "MPI_Iprobe");
+  if (found == 0) return false;
+  int bytes = 0;
+  MPI_Get_count(&status, MPI_BYTE, &bytes);
+  post(incoming_[status.MPI_SOURCE].headers, status.MPI_SOURCE, header_tag, static_cast<std::size_t>(bytes));
   return true;
 }
 
-/// Moves the complete messages of all communicators to their inboxes.
-void MessageChannel::receive_all() {
-  while (accept_header()) {
-  }
-  std::vector<Rank> incomplete;  // their later messages have to wait
-  for (auto at = incoming_.begin(); at != incoming_.end();) {
-    Transfer& transfer = **at;
-    if (std::ranges::count(incomplete, transfer.message.peer) > 0 || !is_complete(transfer)) {
-      incomplete.push_back(transfer.message.peer);
-      ++at;
-      continue;
+/// Moves the next short message or part from a rank to its inbox. Returns false if it is not complete.
+bool MessageChannel::deliver_next(Rank from, Arrivals& arrivals) {
+  if (arrivals.headers.empty() || !has_ended(arrivals.headers.front().request, from)) return false;
+  const std::shared_ptr<std::byte[]>& memory = arrivals.headers.front().memory;
+  Header header;
+  std::memcpy(&header, memory.get(), sizeof header);
+  UserMessage next{from, static_cast<std::uint32_t>(header.tag), header.bytes};
+  if (header.is_short()) {
+    next.data = {memory, memory.get() + sizeof header};
+  } else {
+    // More parts are posted only while the first one is on its way, so that it is copied from the cache.
+    while (arrivals.parts.empty() || !has_ended(arrivals.parts.front().request, from)) {
+      if (arrivals.posted == header.bytes || arrivals.parts.size() == parts_in_flight) return false;
+      post(arrivals.parts, from, payload_tag, header.part_at(arrivals.posted));
+      arrivals.posted += header.part_at(arrivals.posted);
     }
-    if (const auto inbox = inboxes_.find(transfer.header.identity); inbox != inboxes_.end())
-      inbox->second.push_back(std::move(transfer.message));
-    at = incoming_.erase(at);
-    ++received_count_;
+    next.bytes = header.part_at(arrivals.delivered);
+    next.data = arrivals.parts.front().memory;
+    next.bytes_before = arrivals.delivered;
+    next.bytes_after = header.bytes - next.bytes_before - next.bytes;
   }
+  if (const auto inbox = inboxes_.find(header.identity); inbox != inboxes_.end())
+    inbox->second.push_back(next);
+  if (!header.is_short()) arrivals.parts.pop_front();
+  arrivals.delivered += next.bytes;
+  if (next.bytes_after > 0) return true;
+  arrivals.headers.pop_front();
+  arrivals.posted = arrivals.delivered = 0;
+  ++received_count_;
+  return true;
+}
+
+/// Accepts a header, and delivers one short message or part of each rank. Returns whether anything has moved.
+bool MessageChannel::receive_some() {
+  bool has_moved = accept_header();
+  for (auto& [from, arrivals] : incoming_) has_moved = deliver_next(from, arrivals) || has_moved;
+  std::erase_if(incoming_, [](const auto& entry) { return entry.second.headers.empty(); });
+  return has_moved;
 }
 
 std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
   const std::scoped_lock lock(mutex_);
-  receive_all();
   std::deque<UserMessage>& inbox = inboxes_.at(identity);
+  while (inbox.empty() && receive_some()) {
+  }
   if (inbox.empty()) return std::nullopt;
   UserMessage first = std::move(inbox.front());
   inbox.pop_front();
@@ -158,8 +184,7 @@ std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
 
 bool MessageChannel::is_arriving(std::uint64_t identity, Rank from) const {
   const std::scoped_lock lock(mutex_);
-  return std::ranges::count(inboxes_.at(identity), from, &UserMessage::peer) > 0 ||
-         std::ranges::any_of(incoming_, [&](const auto& transfer) { return transfer->message.peer == from; });
+  return std::ranges::count(inboxes_.at(identity), from, &UserMessage::peer) > 0 || incoming_.contains(from);
 }
 
 std::vector<std::int64_t> MessageChannel::sent_counts() const {
@@ -169,8 +194,9 @@ std::vector<std::int64_t> MessageChannel::sent_counts() const {
 
 bool MessageChannel::drain(std::int64_t expected) {
   const std::scoped_lock lock(mutex_);
-  receive_all();
-  outgoing_.remove_if([](const auto& transfer) { return is_complete(*transfer); });
+  while (receive_some()) {
+  }
+  outgoing_.remove_if([](const auto& send) { return is_complete(*send); });
   return received_count_ >= expected && outgoing_.empty();
 }
 

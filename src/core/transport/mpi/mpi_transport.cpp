@@ -53,7 +53,7 @@ struct Posted {
   std::vector<MPI_Request> more;            ///< requests of its further parts
   std::vector<RequestId> behind;            ///< receives that are queued behind this opening
   /// Set for a point-to-point message, which has no MPI request here.
-  std::shared_ptr<MessageChannel::Transfer> of_program;
+  std::shared_ptr<MessageChannel::Send> of_program;
 };
 
 /// Creates a communicator in a separate thread. If another process ends meanwhile, MPI may wait for it
@@ -126,15 +126,15 @@ class MpiTransport final : public Transport {
     return slots_.add(std::move(posted));
   }
 
-  RequestId send_message(UserMessage message) override {
-    Posted posted = prepare_send(message.peer, 0, {message.data.get(), message.bytes});
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    Posted posted = prepare_send(peer, 0, data);
     has_sent_messages_ = true;
-    message.peer = world_ranks_[static_cast<std::size_t>(message.peer)];
-    posted.of_program = links_.messages->send(identity_, std::move(message));
+    posted.of_program =
+        links_.messages->send(identity_, world_ranks_[static_cast<std::size_t>(peer)], tag, data);
     return slots_.add(std::move(posted));
   }
 
-  std::optional<UserMessage> take_message() override {
+  std::optional<UserMessage> take_message(std::optional<Rank> /*awaited*/) override {
     std::optional<UserMessage> message = links_.messages->take(identity_);
     if (!message) return message;
     message->peer = static_cast<Rank>(std::ranges::find(world_ranks_, message->peer) - world_ranks_.begin());

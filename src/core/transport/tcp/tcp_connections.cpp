@@ -110,7 +110,7 @@ void TcpConnections::choose_flows(Seconds latency, Rank ranks_of_node) {
 
 void TcpConnections::set_allocator(Allocator allocate) {
   const std::scoped_lock lock(connector_.mutex());
-  allocate_early_ = std::move(allocate);
+  allocate_ = std::move(allocate);
 }
 
 /// Processes of one machine need only one connection, and the user can set the number.

@@ -54,7 +54,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   ~TcpConnections() override;
 
   /// Kinds of messages. An `opening` is the first message of an operation and has its signature. A `goodbye`
-  /// announces that the process leaves the group. The kinds `control` and `user` need no receive; see take().
+  /// announces that the process leaves the group. The kinds `control` and `user` need no receive.
   /// The payload of a `failure` is a control message and the process that first sent it.
   enum class Kind : std::uint8_t { payload, opening, control, goodbye, user, offer, moved, failure };
 
@@ -109,7 +109,7 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   void use_shared_memory(std::uint64_t limit);
 
   using Allocator = std::function<std::shared_ptr<std::byte[]>(std::size_t bytes)>;
-  /// Sets where a message of a collective is stored if it arrives before its receive is posted.
+  /// Sets where a message is stored if it arrives before its receive is posted, or by keep_rest().
   void set_allocator(Allocator allocate);
 
   Flows flows() const { return flows_; }
@@ -145,9 +145,10 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   /// Cancels a message. Its buffer is not used afterwards.
   void cancel(const Handle& message);
 
-  /// Removes and returns the oldest complete message with this key, of a kind that needs no receive. Null if
-  /// there is none.
-  Handle take(std::uint64_t key, Kind kind);
+  /// Removes and returns the oldest control message with this key. Null if there is none.
+  Handle take_control(std::uint64_t key);
+  /// The same for a point-to-point message, or a part of one. It reads only from `awaited`, if that is set.
+  Handle take_part(std::uint64_t key, std::optional<Rank> awaited);
 
   /// Sends a control message to one process, and connects to it if necessary.
   void send_control(Rank peer, const Header& header, const std::string& text);
@@ -250,7 +251,6 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
                    const std::string& problem) override;
   void serve(net::Poller& poller) override;
   void serve_messages(net::Poller& poller);
-  Handle take_part(std::uint64_t key);
   bool receive_relayed(std::string_view bytes);
 
   Peer& at(Rank peer) { return peers_[static_cast<std::size_t>(peer)]; }
@@ -288,8 +288,8 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
   std::vector<Peer> peers_;
   std::vector<Connection*> connected_;  ///< all connections that have a stream
   std::atomic<Flows> flows_;
-  Allocator allocate_early_ = allocate_payload;
-  // The messages for take(), oldest first.
+  Allocator allocate_ = allocate_payload;
+  // The messages that need no receive, oldest first.
   std::deque<Handle> controls_;
   std::map<std::uint64_t, std::list<Handle>> user_parts_;  ///< by key; no list is empty
   std::uint64_t stored_bytes_ = 0;                         ///< the memory of `user_parts_`

@@ -37,8 +37,8 @@ constexpr std::uint64_t eagerly_stored_bytes = 64 << 20;
 /// tested message.
 constexpr std::uint32_t tests_between_advances = 8;
 
-/// How long a sender waits for room in a pipe before it copies the rest of its message.
-constexpr Seconds pipe_spin_timeout{50e-6};
+/// What keep_rest() copies between two attempts to send.
+constexpr std::size_t kept_part_bytes = 64 << 10;
 
 /// Control messages for communicators that no longer exist are never used, so only the newest are kept.
 constexpr std::size_t max_control_messages = 10'000;
@@ -83,8 +83,8 @@ TcpConnections::Handle TcpConnections::send(Rank peer, const Header& header, con
 
 TcpConnections::Handle TcpConnections::send_borrowed(Rank peer, const Header& header, const std::byte* data) {
   // Allocated first, because half a message cannot be taken back. Pages that are not written cost nothing.
-  auto spare = allocate_payload(header.bytes);
   const std::scoped_lock lock(connector_.mutex());
+  auto spare = allocate_(header.bytes);
   Handle message = send(peer, header, data);
   message->spare = std::move(spare);
   return message;
@@ -94,21 +94,22 @@ void TcpConnections::keep_rest(const Handle& message) noexcept {
   const std::scoped_lock lock(connector_.mutex());
   if (!message->spare) return;
   Connection& connection = connection_to(message->peer, message->connection);
-  const auto is_next = [&] { return !connection.sending.empty() && connection.sending.front() == message; };
-  // While the receiver empties a pipe, waiting for room is faster than copying.
-  const base::SteadyClock clock;
-  for (Seconds moved = clock.now();
-       connection.writes_pipe && is_next() && clock.now() - moved < pipe_spin_timeout;) {
-    const std::size_t before = connection.sent;
-    send_some(connection);
-    if (connection.sent != before) moved = clock.now();
+  const auto sent = [&]() -> std::size_t {
+    if (message->end != 0) return message->header.bytes;
+    const bool is_next = !connection.sending.empty() && connection.sending.front() == message;
+    return is_next ? connection.sent - std::min(connection.sent, sizeof(Header)) : 0;
+  };
+  // The copy works backwards, and only while the connection is full. So a fast network needs almost none.
+  for (std::size_t kept = message->header.bytes; kept > sent();) {
+    const std::size_t bytes = std::min(kept - sent(), kept_part_bytes);
+    kept -= bytes;
+    std::copy_n(message->data + kept, bytes, message->spare.get() + kept);
+    try {
+      if (kept > sent()) send_some(connection);
+    } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): test() meets it again
+    }
   }
-  const bool is_fully_written = message->end != 0;
-  if (!is_fully_written) {
-    const std::size_t sent = is_next() ? connection.sent - std::min(connection.sent, sizeof(Header)) : 0;
-    std::copy(message->data + sent, message->data + message->header.bytes, message->spare.get() + sent);
-    message->own = message->spare;
-  }
+  if (message->end == 0) message->own = message->spare;
   message->spare.reset();
   message->data = message->own.get();
 }
@@ -238,9 +239,8 @@ void TcpConnections::cancel(const Handle& message) {
   if (connection.is_full && connection.sending.empty()) watch_output(connection, false);
 }
 
-TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
+TcpConnections::Handle TcpConnections::take_control(std::uint64_t key) {
   const std::scoped_lock lock(connector_.mutex());
-  if (kind == Kind::user) return take_part(key);
   advance();
   const auto found = std::ranges::find_if(controls_, has_key(key));
   if (found == controls_.end()) return nullptr;
@@ -249,8 +249,12 @@ TcpConnections::Handle TcpConnections::take(std::uint64_t key, Kind kind) {
   return message;
 }
 
-TcpConnections::Handle TcpConnections::take_part(std::uint64_t key) {
-  if (!user_parts_.contains(key)) advance();
+TcpConnections::Handle TcpConnections::take_part(std::uint64_t key, std::optional<Rank> awaited) {
+  const std::scoped_lock lock(connector_.mutex());
+  if (!user_parts_.contains(key)) {
+    is_attended_ = true;
+    awaited ? receive_some(connection_to(*awaited, 0)) : static_cast<void>(advance());
+  }
   const auto parts = user_parts_.find(key);
   if (parts == user_parts_.end()) return nullptr;
   Handle part = std::move(parts->second.front());
@@ -416,7 +420,7 @@ void TcpConnections::begin_message(Connection& connection, const Header& header)
     peer.expected.erase(found);
     return;
   }
-  const auto memory = is_payload ? allocate_early_(header.bytes) : allocate_payload(header.bytes);
+  const auto memory = is_payload ? allocate_(header.bytes) : allocate_payload(header.bytes);
   connection.arriving = std::make_shared<Message>(Message{.peer = connection.peer,
                                                           .connection = connection.number,
                                                           .header = header,
@@ -429,7 +433,7 @@ void TcpConnections::begin_message(Connection& connection, const Header& header)
 void TcpConnections::begin_part(Connection& connection, Header header, std::size_t before, std::size_t left) {
   header.bytes = std::min(left, user_part_bytes);
   const auto memory =
-      header.bytes == user_part_bytes ? allocate_early_(header.bytes) : allocate_payload(header.bytes);
+      header.bytes == user_part_bytes ? allocate_(header.bytes) : allocate_payload(header.bytes);
   connection.arriving = std::make_shared<Message>(Message{.peer = connection.peer,
                                                           .connection = connection.number,
                                                           .header = header,

@@ -49,13 +49,7 @@ class TcpTransport final : public Transport {
         connections_->receive(process(peer), header_of(tag, opening, bytes), data, tag.connection));
   }
 
-  RequestId send_message(UserMessage message) override {
-    const RequestId id = send_from(message.peer, message.tag, {message.data.get(), message.bytes});
-    keep_rest(id);
-    return id;
-  }
-
-  RequestId send_from(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
     count_sent(peer, data.size());
     const TcpConnections::Header header{.key = number_ << tag_bits,
                                         .bytes = data.size(),
@@ -66,10 +60,11 @@ class TcpTransport final : public Transport {
 
   void keep_rest(RequestId id) noexcept override { connections_->keep_rest(messages_[id]); }
 
-  std::optional<UserMessage> take_message() override {
+  std::optional<UserMessage> take_message(std::optional<Rank> awaited) override {
+    if (awaited) awaited = process(*awaited);
     TcpConnections::Handle found;
     do {
-      found = connections_->take(number_ << tag_bits, TcpConnections::Kind::user);
+      found = connections_->take_part(number_ << tag_bits, awaited);
       if (!found) return std::nullopt;
     } while (rank_of(found->peer) == size());  // its sender has no rank here
     return UserMessage{rank_of(found->peer), found->header.sequence, found->header.bytes,
@@ -132,7 +127,7 @@ class TcpTransport final : public Transport {
     // A failure is relayed to all processes, also to those whose communicator with this number has others.
     TcpConnections::Handle found;
     do {
-      found = connections_->take(number_ << tag_bits, TcpConnections::Kind::control);
+      found = connections_->take_control(number_ << tag_bits);
       if (!found) return std::nullopt;
     } while (rank_of(found->peer) == size());
     ControlMessage message{.kind = found->header.control,

@@ -3,6 +3,7 @@
 #include <limits>
 
 #include "support/catch.hpp"
+#include "support/variable.hpp"
 #include "tutti/session.hpp"
 #include "unit/core/session/exchanges.hpp"
 
@@ -14,6 +15,16 @@ TEST_CASE("messages and blocks reach their ranks over MPI, in all communicators"
   CHECK(wrong_exchange(world) == "");
   Communicator part = world.split(world.rank() % 2, -world.rank());
   CHECK(wrong_exchange(part) == "");
+  world.barrier();
+}
+
+TEST_CASE("long messages reach their ranks through MPI alone") {
+  const Variable no_shared_memory("TUTTI_SHM", "off");
+  Session session;
+  Communicator& world = session.world();
+  CHECK(wrong_exchange(world) == "");
+  CHECK(wrong_parts(world) == "");
+  CHECK(wrong_chain(world) == "");
   world.barrier();
 }
 

@@ -150,7 +150,44 @@ inline std::string wrong_error(Communicator& group) {
   return text == "no error" ? "" : text;
 }
 
-/// Runs all of these.
+/// Sizes on both sides of the limits at which a transport divides a message into parts. The receiver gives
+/// up once, perhaps in the middle of the message.
+inline std::string wrong_parts(Communicator& group) {
+  constexpr std::uint32_t tag = 7000;
+  const Rank last = group.size() - 1;
+  std::string wrong;
+  for (const std::size_t count : {2000, 2001, 32'768, 32'769, 65'536, 65'537, 1'500'001}) {
+    std::vector<int> sent(count);
+    std::iota(sent.begin(), sent.end(), static_cast<int>(count));
+    if (last > 0 && group.rank() == last) group.send(sent, 0, tag);
+    if (last == 0 || group.rank() != 0) continue;
+    std::vector<int> received(count);
+    try {
+      group.receive(received, last, tag, {.timeout = 1e-4});
+    } catch (const TimeoutError&) {
+      received.assign(count, 0);
+      group.receive(received, last, tag);
+    }
+    if (received != sent) wrong += fmt::format("a message of {} numbers", count);
+  }
+  return wrong;
+}
+
+/// Rank 0 waits for rank 1, which waits for rank 2, which first has to get rid of a long message to rank 0.
+inline std::string wrong_chain(Communicator& group) {
+  constexpr std::uint32_t tag = 8000;
+  if (group.size() < 3 || group.rank() > 2) return "";
+  std::vector<int> data(5'000'000, group.rank());
+  int token = group.rank();
+  if (group.rank() == 2) group.send(data, 0, tag);
+  if (group.rank() < 2) group.receive(token, group.rank() + 1, tag);
+  if (group.rank() > 0) group.send(token, group.rank() - 1, tag);
+  if (group.rank() != 0) return "";
+  group.receive(data, 2, tag);
+  return token == 2 && data == std::vector(data.size(), 2) ? "" : "a chain of messages";
+}
+
+/// Runs all of these, except for the last two.
 inline std::string wrong_exchange(Communicator& group) {
   return wrong_message(group) + wrong_source(group) + wrong_blocks(group) + wrong_error(group);
 }

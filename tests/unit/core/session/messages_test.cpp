@@ -9,6 +9,7 @@
 #include "base/error.hpp"
 #include "support/catch.hpp"
 #include "support/local.hpp"
+#include "support/variable.hpp"
 #include "unit/core/session/exchanges.hpp"
 #include "unit/core/session/processes.hpp"
 
@@ -30,6 +31,18 @@ TEST_CASE("messages reach their ranks, between processes and over an emulated li
               const std::string wrong = wrong_exchange(group);
               base::require(wrong.empty(), "{}", wrong);
             });
+}
+
+TEST_CASE("long messages reach their ranks through sockets alone", "[real-time]") {
+  const Variable no_shared_memory("TUTTI_SHM", "off");
+  const Folder folder;
+  CHECK(failed_processes(3, [&](Rank rank) {
+          Communicator group = join(in_folder(folder, rank, 3), {.timeout = 60});
+          std::string wrong = wrong_parts(group);
+          wrong += wrong_chain(group);
+          base::require(wrong.empty(), "{}", wrong);
+          return true;
+        }).empty());
 }
 
 TEST_CASE("a message from a process that has ended or left does not come", "[real-time]") {

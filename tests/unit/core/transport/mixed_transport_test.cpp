@@ -52,9 +52,13 @@ class Witness final : public Decorator {
     return below_->receive(peer, tag, opening, data, bytes);
   }
 
-  RequestId send_message(UserMessage message) override { return below_->send_message(std::move(message)); }
+  RequestId send_message(Rank peer, std::uint32_t tag, std::span<const std::byte> data) override {
+    return below_->send_message(peer, tag, data);
+  }
 
-  std::optional<UserMessage> take_message() override { return below_->take_message(); }
+  std::optional<UserMessage> take_message(std::optional<Rank> awaited) override {
+    return below_->take_message(awaited);
+  }
 
   bool test(RequestId id) override { return below_->test(id); }
 
@@ -96,10 +100,9 @@ TEST_CASE("a point-to-point message may come from any node") {
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
   for (const Rank sender : {1, 2}) {
     Transport& from = *ranks[static_cast<std::size_t>(sender)];
-    const UserMessage sent{.peer = 0, .tag = 4, .bytes = 1, .data = allocate_payload(1)};
-    sent.data[0] = std::byte{7};
-    CHECK(from.test(from.send_message(sent)));
-    const auto received = ranks[0]->take_message();
+    const std::byte sent{7};
+    CHECK(from.test(from.send_message(0, 4, {&sent, 1})));
+    const auto received = ranks[0]->take_message({});
     REQUIRE(received);
     CHECK(received->peer == sender);
     CHECK(received->tag == 4);
@@ -111,7 +114,7 @@ TEST_CASE("the end of a communicator takes the same way as the point-to-point me
   const auto ranks = three_ranks(make_loopback(3, Protocol::eager), make_loopback(3, Protocol::eager));
   using enum ControlMessage::Kind;
   const Rank receiver = GENERATE(1, 2);
-  CHECK(ranks[0]->test(ranks[0]->send_message({.peer = receiver})));
+  CHECK(ranks[0]->test(ranks[0]->send_message(receiver, 0, {})));
   ranks[0]->send_control({.kind = closed});
   // An inquiry takes the way between nodes, which a receiver looks at first.
   ranks[0]->send_control({.kind = inquiry});
@@ -133,7 +136,7 @@ TEST_CASE("a failure is sent between nodes first, and then within them") {
   std::vector<std::string> senders;
   const auto mixed = make_mixed_transport(std::make_unique<Witness>("within", senders),
                                           std::make_unique<Witness>("between", senders), 0);
-  if (has_sent_message) CHECK(mixed->test(mixed->send_message({.peer = 0})));
+  if (has_sent_message) CHECK(mixed->test(mixed->send_message(0, 0, {})));
   mixed->send_control({.kind = kind, .text = "the reason"});
   CHECK(senders == std::vector<std::string>{"between", "within"});
 }

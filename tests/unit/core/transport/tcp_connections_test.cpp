@@ -297,12 +297,12 @@ TEST_CASE("messages that need no receive are ignored if their sender is not in t
     for (const auto kind : {TcpConnections::Kind::user, TcpConnections::Kind::control})
       connections[2]->send(0, {.key = each, .kind = kind}, nullptr);
   }
-  REQUIRE(eventually([&] { return connections[0]->take(0, TcpConnections::Kind::control) != nullptr; }));
-  CHECK_FALSE(parts[0]->take_message());
+  REQUIRE(eventually([&] { return connections[0]->take_control(0) != nullptr; }));
+  CHECK_FALSE(parts[0]->take_message({}));
   CHECK_FALSE(parts[0]->receive_control());
   // The same message from a rank of the communicator is delivered.
   connections[1]->send(0, {.key = key, .kind = TcpConnections::Kind::user}, nullptr);
-  CHECK(eventually([&] { return parts[0]->take_message().has_value(); }));
+  CHECK(eventually([&] { return parts[0]->take_message({}).has_value(); }));
 }
 
 TEST_CASE("a connection moves to shared memory if there is some, and its messages stay in order") {
@@ -315,12 +315,13 @@ TEST_CASE("a connection moves to shared memory if there is some, and its message
   std::uint32_t sent = 0;
   std::uint32_t received = 0;
   const auto send = [&] {
-    transport::UserMessage message{to.rank(), sent, bytes, transport::allocate_payload(bytes)};
-    std::fill_n(message.data.get(), bytes, static_cast<std::byte>(sent++));
-    return from.send_message(std::move(message));
+    const std::vector data(bytes, static_cast<std::byte>(sent));
+    const transport::RequestId id = from.send_message(to.rank(), sent++, data);
+    from.keep_rest(id);
+    return id;
   };
   const auto receive = [&] {
-    while (const auto message = to.take_message()) {
+    while (const auto message = to.take_message({})) {
       REQUIRE(message->tag == received);
       REQUIRE(message->whole_bytes() == bytes);
       REQUIRE(std::cmp_equal(std::ranges::count(std::span(message->data.get(), message->bytes),
@@ -332,7 +333,7 @@ TEST_CASE("a connection moves to shared memory if there is some, and its message
   };
   const auto exchange = [&] {
     for (int i = 0; i < 20; ++i) send();
-    REQUIRE(eventually([&] { return !from.take_message() && receive(); }));
+    REQUIRE(eventually([&] { return !from.take_message({}) && receive(); }));
   };
   exchange();  // the move happens between these messages, or soon after them
   exchange();
@@ -354,7 +355,7 @@ TEST_CASE("under MPI, a long message moves while either of its ranks waits outsi
   const bool is_sender_absent = GENERATE(false, true);
   const Transports all = connect_transports(2, {}, {}, {}, [] {});
   std::vector<std::byte> data(40 << 20, std::byte{7});
-  const transport::RequestId send = all[0]->send_from(1, 0, data);
+  const transport::RequestId send = all[0]->send_message(1, 0, data);
   if (is_sender_absent) {
     all[0]->keep_rest(send);
     std::ranges::fill(data, std::byte{0});
@@ -363,7 +364,7 @@ TEST_CASE("under MPI, a long message moves while either of its ranks waits outsi
   }
   std::ptrdiff_t sevens = 0;
   CHECK(eventually([&] {
-    while (const auto part = all[1]->take_message())
+    while (const auto part = all[1]->take_message({}))
       sevens += std::ranges::count(std::span(part->data.get(), part->bytes), std::byte{7});
     return sevens == std::ssize(data);
   }));
