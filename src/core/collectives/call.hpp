@@ -26,7 +26,7 @@ struct ProgramCall;
 /// AlgorithmSelector.
 inline constexpr std::uint64_t large_call_bytes = 1 << 20;
 
-/// Over TCP, a message costs about 220 bytes of headers and acknowledgements. Where tutti chooses into how
+/// Over TCP, a message costs about 240 bytes of headers and acknowledgements. Where tutti chooses into how
 /// many messages a buffer is cut, it aims at this size or more, so that they add less than 2 %.
 inline constexpr std::size_t efficient_message_bytes = 16 << 10;
 

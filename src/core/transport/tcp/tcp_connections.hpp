@@ -1,5 +1,6 @@
 #pragma once
 
+#include <array>
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
@@ -69,6 +70,9 @@ class TcpConnections final : private Connector::Client, private base::NonCopyabl
     /// A ControlMessage's sequence, a UserMessage's tag, or the number of connections that get a goodbye.
     std::uint32_t sequence = 0;
     Signature signature = {};
+    /// The kernel often copies a payload to this header's size past a page boundary, and large tensors begin
+    /// 64 bytes past one. AMD Zen 3 copies several times slower if the two offsets are 1 to 31 bytes apart.
+    std::array<std::byte, 24> padding = {};
 
     /// Whether the message belongs to a call of the program.
     bool carries_data() const { return kind == Kind::payload || kind == Kind::opening || kind == Kind::user; }

@@ -351,6 +351,10 @@ TEST_CASE("a connection moves to shared memory if there is some, and its message
   CHECK(eventually(receive));
 }
 
+TEST_CASE("the header does not shift a payload slightly against the usual alignments of large buffers") {
+  for (const std::size_t offset : {0U, 16U, 32U, 64U}) CHECK(sizeof(TcpConnections::Header) >= offset + 32);
+}
+
 TEST_CASE("under MPI, a long message moves while either of its ranks waits outside tutti", "[real-time]") {
   const bool is_sender_absent = GENERATE(false, true);
   const Transports all = connect_transports(2, {}, {}, {}, [] {});
