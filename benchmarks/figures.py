@@ -99,8 +99,8 @@ def operations_far() -> str:
 
 
 def operations_nodes() -> str:
-    near = [each for each in read("operations-nodes")[1] if each["state"] == "near"]
-    return with_origins(ratio_table(near), "operations-nodes")
+    far = [each for each in read("operations-nodes")[1] if each["state"] == "far"]
+    return with_origins(ratio_table(far), "operations-nodes")
 
 
 def plot_operations(path: Path) -> None:
