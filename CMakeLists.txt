@@ -1,7 +1,13 @@
-cmake_minimum_required(VERSION 3.25...3.31)
+cmake_minimum_required(VERSION 4.4)
 set(parent_version "${CMAKE_PROJECT_VERSION}")
 include(cmake/version.cmake)
 project(tutti VERSION ${TUTTI_VERSION} DESCRIPTION "Collectives and synchronization for data-parallel training" LANGUAGES C CXX)
+# Cross compilers are exempt, because distributions update them late.
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 16 AND NOT CMAKE_CROSSCOMPILING)
+  message(FATAL_ERROR "tutti needs GCC 16 or later, but ${CMAKE_CXX_COMPILER} is GCC ${CMAKE_CXX_COMPILER_VERSION}. Name a newer compiler "
+                      "in the variable CXX and delete the build folder, or get one from conda-forge:\n"
+                      "  conda env create -f environment.yml && conda activate tutti")
+endif()
 if(NOT PROJECT_IS_TOP_LEVEL AND parent_version STREQUAL "")
   # project() has just given tutti's version to a parent project that has none.
   foreach(part "" _MAJOR _MINOR _PATCH _TWEAK)

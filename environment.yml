@@ -4,10 +4,10 @@ channels:
   - conda-forge
   - nodefaults
 dependencies:
-  - gxx=14  # CUDA 12 accepts no later one
+  - gxx=16
   - sysroot_linux-64=2.28  # so that the build also runs on nodes with RHEL 8; on ARM, use sysroot_linux-aarch64
   - binutils
-  - cmake>=3.25
+  - cmake>=4.4
   - make
   - ninja
   - ccache

@@ -58,9 +58,9 @@ tutti_download(fmt VERSION 12.2.0 TARGET fmt::fmt INCLUDE include SOURCES src/fo
                SHA256 8b852bb5aa6e7d8564f9e81394055395dd1d1936d38dfd3a17792a02bebd7af0)
 tutti_require(fmt_FOUND "fmt 9 or later" libfmt-dev fmt-devel)
 find_package(nlohmann_json 3.11 QUIET)
-tutti_download(nlohmann_json VERSION 3.11.3 TARGET nlohmann_json::nlohmann_json INCLUDE include
-               URL https://github.com/nlohmann/json/archive/v3.11.3.tar.gz
-               SHA256 0d8ef5af7f9794e3263480193c491549b2ba6cc74bb018906202ada498a79406)
+tutti_download(nlohmann_json VERSION 3.12.0 TARGET nlohmann_json::nlohmann_json INCLUDE include
+               URL https://github.com/nlohmann/json/archive/v3.12.0.tar.gz
+               SHA256 4b92eb0c06d10683f7447ce9406cb97cd4b453be18d7279320f7b2f025c10187)
 tutti_require(nlohmann_json_FOUND "nlohmann json 3.11 or later" nlohmann-json3-dev json-devel)
 # xxHash is compiled from its header, so programs need no further library when they run.
 function(tutti_refuse_old_xxhash is_valid folder)
@@ -100,6 +100,7 @@ if(TUTTI_PARTS STREQUAL "all" OR TUTTI_DEVELOPER)  # the library's tests pass Ei
   if(Eigen3_FOUND AND Eigen3_VERSION VERSION_LESS 3.4)
     set(Eigen3_FOUND FALSE)
   endif()
+  # The download is the release that Debian has, because recurrent models would get other bits with Eigen 5.
   tutti_download(Eigen3 VERSION 3.4.0 TARGET Eigen3::Eigen INCLUDE .
                  URL https://gitlab.com/libeigen/eigen/-/archive/3.4.0/eigen-3.4.0.tar.gz
                  SHA256 8586084f71f9bde545ee7fa6d00288b264a2b7ac3607b974e54d13e7162c1c72)

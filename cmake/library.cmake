@@ -5,7 +5,7 @@ add_library(tutti SHARED ${PROJECT_SOURCE_DIR}/src/core/session/library.cpp)
 add_library(tutti::tutti ALIAS tutti)
 set_target_properties(tutti PROPERTIES VERSION ${PROJECT_VERSION} SOVERSION ${PROJECT_VERSION_MAJOR}.${PROJECT_VERSION_MINOR}
                       VERIFY_INTERFACE_HEADER_SETS ${TUTTI_DEVELOPER})
-target_compile_features(tutti PUBLIC cxx_std_20)
+target_compile_features(tutti PUBLIC cxx_std_20)  # the public headers need no more, so nvcc can compile them
 target_link_libraries(tutti PRIVATE tutti_warnings)
 # The library contains all objects of the layers. It also links the layers, because of the libraries that they link.
 # Some layers may be linked twice, since CMake orders them.

@@ -6,8 +6,8 @@ set(TUTTI_PRECOMPILED <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condi
 
 # Less optimization, for targets that use this header. Their few loops over arrays are still vectorized.
 set(quick_options -O1 -ftree-vectorize -fstrict-aliasing ${TUTTI_FALSE_WARNINGS})
-# -O2 implies these two options, and later GCCs refuse the header without them.
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_GREATER_EQUAL 13 AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
+# -O2 implies these two options, and GCC refuses the header without them.
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
   list(APPEND quick_options -munroll-only-small-loops -mvzeroupper)
 endif()
 set(TUTTI_QUICK_OPTIONS "$<$<CONFIG:Release>:${quick_options}>")

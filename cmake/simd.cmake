@@ -14,7 +14,7 @@ if(TUTTI_SIMD STREQUAL "native")
     endif()
     try_compile(compiled ${PROJECT_BINARY_DIR}/simd SOURCES ${CMAKE_CURRENT_LIST_DIR}/best_instruction_set.cpp ${hwy_SOURCES}
                 CMAKE_FLAGS "-DINCLUDE_DIRECTORIES=${PROJECT_SOURCE_DIR}/src/core;${hwy_INCLUDE_DIRS}" LINK_LIBRARIES ${libraries}
-                OUTPUT_VARIABLE log COPY_FILE ${program} CXX_STANDARD 20 CXX_STANDARD_REQUIRED ON)
+                OUTPUT_VARIABLE log COPY_FILE ${program})
     if(NOT compiled)
       message(FATAL_ERROR "TUTTI_SIMD=native: the program that asks for this processor's instruction sets does not compile:\n${log}")
     endif()

@@ -2,12 +2,9 @@
 add_library(tutti_warnings INTERFACE)
 target_compile_options(tutti_warnings INTERFACE
   -Wall -Wextra -Wpedantic -Wshadow -Wconversion -Wnon-virtual-dtor -Woverloaded-virtual -Wold-style-cast
-  -Wcast-align -Wformat=2 -Wimplicit-fallthrough -Wno-missing-field-initializers
-  "$<$<CXX_COMPILER_ID:GNU>:-Wno-restrict;-Wno-stringop-overflow>")  # GCC 12 prints false warnings about its own string concatenation
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND NOT CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
-  # GCC 11 and 14 print pages of false warnings about moves of std::optional and std::variant.
-  target_compile_options(tutti_warnings INTERFACE -Wno-maybe-uninitialized)
-endif()
+  -Wcast-align -Wformat=2 -Wimplicit-fallthrough -Wno-missing-field-initializers)
+# GCC prints false warnings about moves of std::optional and std::variant, and about copies into containers.
+target_compile_options(tutti_warnings INTERFACE "$<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized;-Wno-stringop-overflow>")
 # Clang's versions of -Wshadow and -Wconversion also reject harmless code that GCC accepts.
 target_compile_options(tutti_warnings INTERFACE "$<$<CXX_COMPILER_ID:Clang>:-Wno-shadow;-Wno-sign-conversion>")
 if(CMAKE_UNITY_BUILD)
@@ -21,5 +18,5 @@ endif()
 # Contraction would round a*b+c once in some loops and twice in others, so that equal sums would differ in bits.
 target_compile_options(tutti_warnings INTERFACE -ffp-contract=off)
 
-# With little optimization, GCC 12 prints these by mistake about the standard library.
-set(TUTTI_FALSE_WARNINGS -Wno-array-bounds $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)
+# With little optimization, GCC prints this by mistake about the standard library.
+set(TUTTI_FALSE_WARNINGS -Wno-array-bounds)

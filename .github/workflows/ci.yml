@@ -42,4 +42,9 @@ jobs:
             ~/.cache/tutti/clang-tidy
           key: ccache-${{ github.sha }}
           restore-keys: ccache-
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/toolchain
       - run: .ci/run

@@ -41,6 +41,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/toolchain
       - run: scripts/setup
       - run: scripts/build deb
       - run: cpack --preset deb
@@ -61,6 +66,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/toolchain
       - run: scripts/site
       - uses: actions/upload-artifact@v4
         with:

@@ -65,7 +65,7 @@ def compile_programs(options: Namespace, directory: Path) -> list[Library]:
     def add(name: str, launcher: str | Path, compiler: list[str], **variables: str) -> None:
         program = directory / f"program{len(libraries)}"
         source = ROOT / "benchmarks/collectives/bench_operations.cpp"
-        command = [compiler[0], "-O3", "-march=native", "-std=c++20", str(source), "-o", str(program)]
+        command = [compiler[0], "-O3", "-march=native", "-std=c++23", str(source), "-o", str(program)]
         if subprocess.run([*command, *compiler[1:]], check=False).returncode != 0:
             raise Failure(f"cannot compile the benchmark for {name}")
         libraries.append(Library(name, launcher, program, variables))

@@ -61,7 +61,7 @@ def contenders_on(hosts, build):
 
     def compiled(name, compiler, *options):
         source = ROOT / "benchmarks/collectives/bench_allreduce.cpp"
-        subprocess.check_call([compiler, "-O3", "-std=c++20", source, "-o", hosts.folder / name, *options])
+        subprocess.check_call([compiler, "-O3", "-std=c++23", source, "-o", hosts.folder / name, *options])
         return hosts.folder / name
 
     def under_open_mpi(program, **variables):

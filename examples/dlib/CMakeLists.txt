@@ -1,5 +1,5 @@
 # A C++14 project that uses an installed tutti; docs/reference/c-api.md has the commands.
-cmake_minimum_required(VERSION 3.23)
+cmake_minimum_required(VERSION 4.4)
 project(fashion C CXX)
 set(CMAKE_CXX_STANDARD 14)
 if(NOT CMAKE_BUILD_TYPE)

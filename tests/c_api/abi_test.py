@@ -78,7 +78,7 @@ def test_a_struct_has_no_padding(name):
 
 @pytest.mark.parametrize(
     ("compiler", "language", "standard"),
-    [("cc", "c", "c99"), ("cxx", "c++", "c++11"), ("cxx", "c++", "c++20")],
+    [("cc", "c", "c99"), ("cxx", "c++", "c++11"), ("cxx", "c++", "c++23")],
 )
 def test_the_header_compiles_without_warnings(compiler, language, standard):
     Path("source").write_text(

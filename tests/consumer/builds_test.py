@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from programs import ANY_FAILURE, BUILD, CACHE, ROOT, from_conda_forge, run
+from programs import ANY_FAILURE, BUILD, CACHE, CONFIG, ROOT, from_conda_forge, run, write_program
 
 
 @pytest.fixture(autouse=True)
@@ -45,8 +45,16 @@ def commands_of(build, target):
 
 def write_parent(folder, text):
     (folder / "CMakeLists.txt").write_text(
-        f"cmake_minimum_required(VERSION 3.25)\nproject(parent CXX)\n{text}\n"
+        f"cmake_minimum_required(VERSION 4.4)\nproject(parent CXX)\n{text}\n"
     )
+
+
+def test_configure_refuses_an_old_gcc(tmp_path):
+    old = write_program(tmp_path / "old++", f'exec "{CONFIG.cxx}" -U__GNUC__ -D__GNUC__=15 "$@"')
+    if "clang" in run(CONFIG.cxx, "--version"):
+        pytest.skip("needs GCC")
+    output = configure(ROOT, tmp_path / "build", f"-DCMAKE_CXX_COMPILER={old}", succeeds=False)
+    assert re.search(r"needs GCC 16 or later, but\s+\S+\s+is\s+GCC\s+15", output)
 
 
 ADD_TUTTI = f'add_subdirectory("{ROOT}" tutti)'
@@ -113,7 +121,7 @@ def test_configure_as_a_subfolder_takes_nothing_of_the_parent_for_its_own(tmp_pa
     commands = commands_of(tmp_path / "build", "tutti_program")
     for unwanted in ("headers_of_the_parent", "tutti-mpi", "libssl", "TUTTI_HAVE_OPENSSL=1"):
         assert unwanted not in commands
-    assert set(re.findall(r"-std=\S+", commands)) == {"-std=c++20"}
+    assert set(re.findall(r"-std=\S+", commands)) == {"-std=c++23"}
     # The last of these flags wins.
     assert set(re.findall(r"^.*(-f(?:no-)?fast-math)", commands, re.MULTILINE)) == {"-fno-fast-math"}
 
@@ -192,7 +200,14 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
     assert gpu_code_of(build) == ([75, 80, 90, 100, 120], [75, 120])
     assert "TUTTI_CUDA_ARCHITECTURES" in configure_with([170, 200], succeeds=False)
 
-    # An nvcc that refuses the host compiler is as good as none.
+    # If nvcc refuses the C++ compiler, it gets that of the distribution.
+    (toolkit / "bin/nvcc").write_text(
+        '#!/bin/sh\ncase "$*" in *-ccbin=/usr/bin/g++*) ;; *-ptx*) exit 1; esac\n' f'exec "{nvcc}" "$@"\n'
+    )
+    assert "CUDA  yes" in configure_cuda(build)
+    assert set(re.findall(r"-ccbin=(\S+)", commands_of(build, "tutti_program"))) == {"/usr/bin/g++"}
+
+    # An nvcc that refuses both is as good as none.
     (toolkit / "bin/nvcc").write_text(
         '#!/bin/sh\ncase "$*" in *-ptx*) echo unsupported GNU version >&2; exit 1; esac\n'
         f'exec "{nvcc}" "$@"\n'

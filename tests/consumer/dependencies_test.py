@@ -84,7 +84,7 @@ def release():
     Path("old/answer.h").write_text("#error the old version\n")
     Path("main.c").write_text("#include <answer.h>\nint main(void) { return answer(); }\n")
     Path("CMakeLists.txt").write_text(f"""
-        cmake_minimum_required(VERSION 3.25)
+        cmake_minimum_required(VERSION 4.4)
         project(user C)
         set(TUTTI_DOWNLOAD ON)
         include_directories(SYSTEM old)

@@ -47,6 +47,7 @@ def test_the_oldest_nvcc_compiles_the_kernels(source):
         *FLAGS,
         f"-I{cuda}/targets/x86_64-linux/include",
         "--expt-relaxed-constexpr",
+        "-ccbin=/usr/bin/g++",  # it accepts no GCC after version 12
         "-gencode=arch=compute_89,code=compute_89",
         "-c",
         source,

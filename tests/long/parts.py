@@ -77,8 +77,8 @@ PARTS = {
         "with the newest Clang, and with the libraries that CMake downloads (micromamba, the internet)"
     ),
     "package": "the Debian package (setup --package)",
-    "debian": "the installation instructions on a fresh Debian (root, setup --package)",
-    "wheel": "the manylinux wheel, built by GCC 11, on a fresh Debian (root, setup --package, micromamba)",
+    "debian": "the installation instructions on a fresh Debian (root, setup --package, micromamba)",
+    "wheel": "the manylinux wheel on a fresh Debian (root, setup --package, micromamba)",
     "conda": "the demo and the tests for a user with only conda-forge (root, setup --package, micromamba)",
     "docs": "the slow commands of the documentation (root)",
     "docs-cluster": "its commands for clusters (root)",

@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
 # Follows the installation instructions on a minimal Debian 12 made by debootstrap, as a new user who has a clone of HEAD.
 # Usage: clean_debian.sh [--keep FOLDER] [--deb FILE] [--wheel FILE] [--as-root] STEP…
+# For the first four steps, this user has GCC 16 and CMake 4.4 from .ci/toolchain.
 # Steps, which run in the given order on one system. Only the first five have sudo:
 #   demo   scripts/demo
 #   test   scripts/test, and scripts/test all
 #   pip    pip install . in a virtual environment, and a training run; PyTorch is a download of several gigabytes
 #   deb    apt install of the package, the C and C++ examples against it, and its removal
 #   wheel  pip install of the wheel, without a compiler, and training runs; then the same under Debian's mpirun
-#   conda  the commands of docs/install.md for users without root; the host needs micromamba
+#   conda  the commands of docs/install.md for users without root
 #   conda-test  the same tests in that environment
 # Options:
 #   --keep FOLDER  keep the system in this folder, or continue with the one that is there
 #   --deb FILE     test this package, instead of building one on the host, which must then be Debian 12
 #   --wheel FILE   test this wheel, instead of building one on the host
 #   --as-root      run the steps as root, as in a container
-# Needs root and `scripts/setup --package`. The mirror (or DEBIAN_MIRROR), proxies, pip's index and certificates come from the host.
+# Needs root, micromamba and `scripts/setup --package`. The mirror (or DEBIAN_MIRROR), proxies, pip's index and certificates are the host's.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 source "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
@@ -155,7 +156,7 @@ if ! command -v debootstrap >/dev/null || ! isolated true; then
   echo "skipped: this test needs root and debootstrap (scripts/setup --package)"
   exit 77
 fi
-if [[ "${steps[*]}" =~ conda|wheel ]] && ! command -v micromamba >/dev/null; then
+if ! command -v micromamba >/dev/null; then
   echo "skipped: this test needs micromamba"
   exit 77
 fi
@@ -184,12 +185,13 @@ if [[ " ${steps[*]} " == *" wheel "* ]]; then
   if [ -z "$wheel" ]; then wheel=$("$root/scripts/wheel" 3.11 2.16); fi  # Debian 12 has Python 3.11
   cp "$wheel" "$system/tmp/"
 fi
-if [[ "${steps[*]}" == *conda* ]]; then cp "$(command -v micromamba)" "$system/usr/local/bin/"; fi
+cp "$(command -v micromamba)" "$system/usr/local/bin/"
 for step in "${steps[@]}"; do
   rm -f "$system/etc/sudoers.d/user"
   if [[ $step != conda* ]]; then
     printf '%s\n' 'user ALL=(ALL) NOPASSWD: ALL' 'Defaults env_keep += "*_proxy DEBIAN_FRONTEND"' 'Defaults !fqdn' >"$system/etc/sudoers.d/user"
   fi
+  if [[ $step =~ ^(demo|test|pip|deb)$ ]]; then inside root '[ -e /usr/local/bin/c++ ] || /home/user/tutti/.ci/toolchain'; fi
   begin=$SECONDS
   inside $user "$(declare -f "step_$step"); cd /home/user/tutti; set -x; step_$step" || die "$step failed after $((SECONDS - begin)) s"
   echo "== clean Debian: $step passed in $((SECONDS - begin)) s"

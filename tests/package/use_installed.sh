@@ -15,7 +15,7 @@ cd "$work"
 pkg-config --cflags --libs tutti_c | xargs cc -o c_pkg_config "$examples/c/allreduce.c"
 pkg-config --cflags --libs tutti | xargs c++ -std=c++20 -o cpp_pkg_config "$examples/cpp/allreduce.cpp"
 cat >CMakeLists.txt <<TEXT
-cmake_minimum_required(VERSION 3.25)
+cmake_minimum_required(VERSION 4.4)
 project(user C CXX)
 find_package(tutti $(pkg-config --modversion tutti) EXACT REQUIRED)
 add_executable(c_cmake "$examples/c/allreduce.c")

@@ -115,4 +115,4 @@ def test_without_root_only_libraries_may_be_missing(lacking):
 
 def test_an_old_cmake_is_named():
     write_program("bin/cmake", '[ "$1" = --version ] && echo "cmake version 3.22.1"')
-    assert "needs CMake 3.25 or later, but found cmake version 3.22.1" in set_up("--demo", status=1)[0]
+    assert "needs CMake 4.4 or later, but found cmake version 3.22.1" in set_up("--demo", status=1)[0]

@@ -21,7 +21,7 @@ def test_a_loop_compiles_for_arm(source, folder):
     run(
         "ccache",
         COMPILER,
-        *"-std=c++20 -O1 -DNDEBUG -Wall -Werror -Wfatal-errors -Iinclude".split(),
+        *"-std=c++23 -O1 -DNDEBUG -Wall -Werror -Wfatal-errors -Iinclude".split(),
         *(f"-Isrc/{folder}" for folder in ("core", "compression", "sync", "trainer")),
         *("-idirafter", "/usr/include", "-c", source, "-o", folder / "loops.o"),
         cwd=ROOT,

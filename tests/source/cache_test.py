@@ -10,7 +10,7 @@ import pytest
 from programs import BUILD, CONFIG, ROOT, run
 
 FILES = {
-    "CMakeLists.txt": """cmake_minimum_required(VERSION 3.25)
+    "CMakeLists.txt": """cmake_minimum_required(VERSION 4.4)
         project(small C CXX)
         include(cmake/defaults.cmake)
         set(TUTTI_NCCL OFF)

@@ -12,7 +12,7 @@ from programs import ROOT
 
 PACKAGES = ("bridges/torch/python/tutti_torch", "tools/report/tutti_report")
 FILES = {
-    "CMakeLists.txt": """cmake_minimum_required(VERSION 3.25)
+    "CMakeLists.txt": """cmake_minimum_required(VERSION 4.4)
         project(small CXX)
         set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
         add_library(small one.cpp two.cpp)

@@ -14,11 +14,11 @@ WITH_LOCKS = ("operation_queue.cpp", "group.cpp", "interruptible_wait.cpp", "mem
 
 
 def analyze(code, folders):
-    if not shutil.which("clang++"):
-        pytest.skip("clang++ is not installed")
+    if not shutil.which("clang++-22"):
+        pytest.skip("needs Clang 22, which scripts/setup --lint installs")
     return execute(
-        "clang++",
-        "-std=c++20",
+        "clang++-22",
+        "-std=c++23",
         "-fsyntax-only",
         "-Werror=thread-safety",
         f"-I{ROOT}/include",

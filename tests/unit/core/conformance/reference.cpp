@@ -21,11 +21,7 @@ namespace tutti::conformance {
 namespace {
 
 // Half types use the compiler's arithmetic and the definition of bf16, not the SIMD loops.
-#ifdef __FLT16_MAX__
 __extension__ using Native16 = _Float16;
-#else
-using Native16 = __fp16;  // Clang 14 has only this type, which std::bit_cast cannot return
-#endif
 
 float widen(float16 x) {
   return static_cast<float>(__builtin_bit_cast(Native16, x.bits));
