@@ -30,6 +30,11 @@ mark_as_advanced(TUTTI_CCACHE)
 # compile.sh comes before each command of the C++ compiler. TUTTI_CACHE_LAUNCHER is its form for nvcc, or empty without ccache.
 # The script looks for warnings in English, and bash would complain about a missing locale once for each object.
 set(compile_script ${CMAKE_CURRENT_LIST_DIR}/compile.sh)
+set(launcher_environment env LC_ALL=C)
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+  # ccache does not recognize GCC behind a script named c++, and would then not share the precompiled header between clones.
+  list(APPEND launcher_environment CCACHE_COMPILERTYPE=gcc)
+endif()
 set(launcher_arguments ${CMAKE_CXX_COMPILER_LAUNCHER})
 set(TUTTI_CACHE_LAUNCHER "")
 if(TUTTI_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
@@ -38,10 +43,10 @@ if(TUTTI_CCACHE AND NOT CMAKE_CXX_COMPILER_LAUNCHER)
     list(PREPEND launcher_arguments --relative ${PROJECT_SOURCE_DIR} ${PROJECT_BINARY_DIR})
   endif()
   set(TUTTI_CACHE_LAUNCHER ${compile_script} ${launcher_arguments})
-  set(CMAKE_CXX_COMPILER_LAUNCHER env LC_ALL=C ${TUTTI_CACHE_LAUNCHER})
+  set(CMAKE_CXX_COMPILER_LAUNCHER ${launcher_environment} ${TUTTI_CACHE_LAUNCHER})
 endif()
 if(TUTTI_WERROR)
-  set(CMAKE_CXX_COMPILER_LAUNCHER env LC_ALL=C ${compile_script} --werror ${launcher_arguments})
+  set(CMAKE_CXX_COMPILER_LAUNCHER ${launcher_environment} ${compile_script} --werror ${launcher_arguments})
 endif()
 
 # Each unit instantiates the same templates of the standard library, which takes seconds. Still larger units would make edits slow.

@@ -67,7 +67,8 @@ class Pipeline::StageSequential final : public model::Sequential<float> {
     for (MicroBatch& part : parts_) part.sequential = std::make_unique<Sequential>(pipeline.layers());
   }
 
-  void initialize(std::span<float> parameters, std::uint64_t seed) const override {
+  // GCC would inline this speculatively into calls on a plain Sequential, and warn about that dead branch.
+  [[gnu::noinline]] void initialize(std::span<float> parameters, std::uint64_t seed) const override {
     Sequential::initialize(parameters, seed);
     pipeline_.constrain(parameters);
   }
