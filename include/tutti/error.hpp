@@ -32,7 +32,7 @@ class TUTTI_API InvalidArgument : public Error {
 /// Ranks called different operations, or the same operation with different counts, types, ops, roots or
 /// names. Every rank gets this error from the mismatched call itself. The buffers are normally unchanged.
 /// However, a gather, a scatter or an alltoallv may have written part of its output, and so may a broadcast,
-/// an allgather or an alltoall between nodes.
+/// an allgather or an alltoall whose ranks do not all share memory.
 class TUTTI_API MismatchError : public Error {
  public:
   using Error::Error;

@@ -14,8 +14,8 @@ void TreeExchange::add_edge(Rank peer, std::span<const std::byte> sent, std::spa
 
 /// On a short link, one connection is fastest for such short messages, since the answers carry the
 /// acknowledgements.
-bool TreeExchange::is_near() const {
-  return communicator_.transport().flows().is_total;
+bool TreeExchange::travels_whole(std::size_t bytes) const {
+  return communicator_.transport().flows().is_total && bytes <= communicator_.runtime().options.message_bytes;
 }
 
 void TreeExchange::start() {
@@ -27,7 +27,8 @@ void TreeExchange::start() {
                                                communicator_.runtime().options.message_bytes)
                                  .messages;
     if (memory_) messages.keep_alive(memory_);
-    is_near() ? messages.receive_whole(edge.peer, edge.received) : messages.receive(edge.peer, edge.received);
+    travels_whole(edge.received.size()) ? messages.receive_whole(edge.peer, edge.received)
+                                        : messages.receive(edge.peer, edge.received);
   }
   send_what_is_due();
 }
@@ -37,7 +38,8 @@ bool TreeExchange::send_what_is_due() {
   bool has_sent = false;
   for (Edge& edge : edges_) {
     if (edge.has_sent || (!receives_.empty() && receives_.front().peer != edge.peer)) continue;
-    is_near() ? sends_.send_whole(edge.peer, edge.sent) : sends_.send(edge.peer, edge.sent);
+    travels_whole(edge.sent.size()) ? sends_.send_whole(edge.peer, edge.sent)
+                                    : sends_.send(edge.peer, edge.sent);
     has_sent = edge.has_sent = true;
   }
   return has_sent;

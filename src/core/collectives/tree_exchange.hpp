@@ -57,7 +57,7 @@ class TreeExchange {
     PeerMessages messages;
   };
 
-  bool is_near() const;
+  bool travels_whole(std::size_t bytes) const;
   void start();
   bool send_what_is_due();
 

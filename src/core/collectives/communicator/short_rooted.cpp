@@ -36,7 +36,7 @@ class ShortRootedTask final : public Task {
         follows_levels_(!may_ignore_levels(call, topology_)),
         exchange_(std::in_place, communicator, sequence) {
     if (needs_memory()) {
-      memory_ = transport::allocate_payload(call.bytes() * tree_.ranks);
+      memory_ = transport::allocate_payload(call.bytes() * (is_broadcast() ? 1 : tree_.ranks));
       exchange_->keep_alive(memory_);
     }
     const auto add_edge = [&](Rank peer, std::span<std::byte> data, bool sends) {
@@ -60,21 +60,24 @@ class ShortRootedTask final : public Task {
   void cancel(const std::string& /*reason*/) noexcept override { exchange_.reset(); }
 
  private:
+  bool is_broadcast() const { return call_.collective == Collective::broadcast; }
+
   bool goes_up() const {
     return call_.collective == Collective::reduce || call_.collective == Collective::gather;
   }
 
   /// Whether the messages cannot use the caller's buffers. A message may write to the output only if it
-  /// vouches for all other ranks, as that of a parent or of the only other rank does.
+  /// vouches for all other ranks, as it does if this rank has no other neighbor in the tree.
   bool needs_memory() const {
-    if (call_.collective == Collective::broadcast || tree_.children.empty()) return false;
+    if (tree_.children.empty()) return false;
+    if (is_broadcast()) return tree_.parent.has_value();
     return call_.collective == Collective::reduce || topology_.ranks() > 2;
   }
 
   /// The blocks of some ranks of this rank's subtree. In a broadcast, all of them have the same.
   std::span<std::byte> blocks(std::size_t first, std::size_t ranks) const {
+    if (is_broadcast()) return {memory_ ? memory_.get() : output(), call_.bytes()};
     if (memory_) return {memory_.get() + first * call_.bytes(), ranks * call_.bytes()};
-    if (call_.collective == Collective::broadcast) return {output(), call_.bytes()};
     if (tree_.parent) return {goes_up() ? input() : output(), call_.bytes()};
     return {(goes_up() ? output() : input()) + offset_of(first), call_.bytes()};
   }
@@ -101,6 +104,7 @@ class ShortRootedTask final : public Task {
   }
 
   void write_output() {
+    if (is_broadcast()) return copy_block(output(), blocks(0, 1).data());
     if (call_.collective == Collective::scatter)
       return copy_block(output(), tree_.parent ? blocks(0, 1).data() : input() + offset_of(0));
     if (tree_.parent || !goes_up()) return;

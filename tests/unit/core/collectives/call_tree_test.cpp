@@ -221,3 +221,32 @@ TEST_CASE("if any one rank makes another call with a root, that call fails on ev
     }
   }
 }
+
+TEST_CASE("a tiny call with a root writes no buffer if any one rank makes another call") {
+  const Places nodes = GENERATE(dealt_out(2, 2), dealt_out(7, 7), dealt_out(4, 2), dealt_out(11, 3));
+  const auto ranks = static_cast<Rank>(nodes.size());
+  using Ints = std::span<int>;
+  const std::vector<std::function<void(Communicator&, Ints, Ints)>> calls{
+      [](Communicator& group, Ints own, Ints) { group.broadcast(own, 0); },
+      [](Communicator& group, Ints own, Ints) { group.reduce(own, Op::sum, 0); },
+      [](Communicator& group, Ints own, Ints all) { group.gather(own, all, 0); },
+      [](Communicator& group, Ints own, Ints all) { group.scatter(all, own, 0); }};
+  for (std::size_t call = 0; call < calls.size(); ++call) {
+    for (Rank odd = 0; odd < ranks; ++odd) {
+      CAPTURE(nodes, call, odd);
+      const auto errors =
+          run_local_catching(ranks, {.shared_memory = true, .nodes = nodes}, [&](Communicator& group) {
+            const std::size_t count = group.rank() == odd ? 3 : 2;
+            const std::vector<int> before((1 + nodes.size()) * count, group.rank() + 1);
+            std::vector<int> data = before;
+            try {
+              calls[call](group, Ints(data).first(count), Ints(data).subspan(count));
+            } catch (const MismatchError&) {
+              return base::require(data == before, "a buffer has changed");
+            }
+            base::fail<Error>("the call has returned");
+          });
+      for (const std::exception_ptr& error : errors) CHECK(text_of(error) == "nothing");
+    }
+  }
+}
