@@ -380,7 +380,10 @@ class MpiJob final : public Job {
     // MPI may transfer messages only inside its calls, even within a node, and even after their send is
     // complete.
     if (size_ == 1 && !is_shared_with_program()) return {};
-    return advance_requests;
+    return [messages = links_.messages] {
+      advance_requests();
+      messages->advance();
+    };
   }
 
   bool is_shared_with_program() const override {

@@ -109,6 +109,7 @@ bool MessageChannel::test(Send& send) {
 
 bool MessageChannel::is_complete(Send& send) {
   while (!send.requests.empty() && has_ended(send.requests.back(), send.peer)) send.requests.pop_back();
+  if (send.requests.empty()) send.memory.reset();
   return send.requests.empty();
 }
 
@@ -163,17 +164,42 @@ bool MessageChannel::deliver_next(Rank from, Arrivals& arrivals) {
   return true;
 }
 
-/// Accepts a header, and delivers one short message or part of each rank. Returns whether anything has moved.
-bool MessageChannel::receive_some() {
-  bool has_moved = accept_header();
-  for (auto& [from, arrivals] : incoming_) has_moved = deliver_next(from, arrivals) || has_moved;
+/// Delivers one short message or part of each rank. Returns whether there was any.
+bool MessageChannel::deliver_some() {
+  bool has_moved = false;
+  for (auto& [from, arrivals] : incoming_) {
+    try {
+      if (!arrivals.has_failed && deliver_next(from, arrivals)) has_moved = true;
+    } catch (const PeerLostError&) {
+      arrivals.has_failed = true;
+      throw;
+    }
+  }
   std::erase_if(incoming_, [](const auto& entry) { return entry.second.headers.empty(); });
   return has_moved;
+}
+
+/// Accepts a header, and calls deliver_some(). Returns whether anything has moved.
+bool MessageChannel::receive_some() {
+  const bool has_accepted = accept_header();
+  return deliver_some() || has_accepted;
+}
+
+void MessageChannel::advance() noexcept {
+  const std::unique_lock lock(mutex_, std::try_to_lock);
+  try {
+    while (lock && deliver_some()) {
+    }
+  } catch (const std::bad_alloc&) {  // NOLINT(bugprone-empty-catch): take() tries again
+  } catch (...) {
+    failure_ = std::current_exception();
+  }
 }
 
 std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
   const std::scoped_lock lock(mutex_);
   std::deque<UserMessage>& inbox = inboxes_.at(identity);
+  if (inbox.empty() && failure_) std::rethrow_exception(std::exchange(failure_, nullptr));
   while (inbox.empty() && receive_some()) {
   }
   if (inbox.empty()) return std::nullopt;
@@ -184,7 +210,9 @@ std::optional<UserMessage> MessageChannel::take(std::uint64_t identity) {
 
 bool MessageChannel::is_arriving(std::uint64_t identity, Rank from) const {
   const std::scoped_lock lock(mutex_);
-  return std::ranges::count(inboxes_.at(identity), from, &UserMessage::peer) > 0 || incoming_.contains(from);
+  const auto arrivals = incoming_.find(from);
+  return std::ranges::count(inboxes_.at(identity), from, &UserMessage::peer) > 0 ||
+         (arrivals != incoming_.end() && !arrivals->second.has_failed);
 }
 
 std::vector<std::int64_t> MessageChannel::sent_counts() const {

@@ -2,6 +2,7 @@
 
 #include <cstdint>
 #include <deque>
+#include <exception>
 #include <list>
 #include <map>
 #include <memory>
@@ -49,6 +50,9 @@ class MessageChannel : private base::NonCopyable {
 
   /// See Transport::take_message(). Throws std::bad_alloc, and loses nothing, if a part finds no memory.
   std::optional<UserMessage> take(std::uint64_t identity);
+  /// Continues to receive the messages that have begun to arrive, since their senders may be waiting for
+  /// that. Errors are left to take().
+  void advance() noexcept;
   /// Whether a payload from this rank is being received, or another thread has left one for take().
   bool is_arriving(std::uint64_t identity, Rank from) const;
 
@@ -69,12 +73,14 @@ class MessageChannel : private base::NonCopyable {
     std::list<Piece> parts;     ///< of the message of the first header
     std::size_t posted = 0;     ///< the bytes of that message whose parts were posted
     std::size_t delivered = 0;  ///< and those that were handed over
+    bool has_failed = false;    ///< then nothing more is delivered, since a part is missing
   };
 
   static bool is_complete(Send& send);
   void post(std::list<Piece>& pieces, Rank from, int tag, std::size_t bytes);
   bool accept_header();
   bool deliver_next(Rank from, Arrivals& arrivals);
+  bool deliver_some();
   bool receive_some();
 
   MPI_Comm comm_ = MPI_COMM_NULL;
@@ -84,6 +90,7 @@ class MessageChannel : private base::NonCopyable {
   std::list<std::shared_ptr<Send>> outgoing_;
   std::map<Rank, Arrivals> incoming_;  ///< only ranks from which something is arriving
   std::map<std::uint64_t, std::deque<UserMessage>> inboxes_;
+  std::exception_ptr failure_;  ///< from advance(), for the next take()
 };
 
 }  // namespace tutti::transport
