@@ -32,7 +32,7 @@
 namespace tutti::net {
 
 /// Begins the hello and the answer. The digits change with any protocol that follows them.
-inline constexpr std::string_view protocol_name = "TUTTI/07";
+inline constexpr std::string_view protocol_name = "TUTTI/08";
 
 /// The shared secrets with which the ranks of a group authenticate.
 struct Credentials {
