@@ -54,13 +54,12 @@ HWY_INLINE void prefetch_later_values(const float* values, std::size_t count) {
 
 /// Encodes one block, whose length is a multiple of 64, and returns its scale. `codes` receives a byte for
 /// each value. `draws` is only read for stochastic rounding.
-template <class Lanes, class Rounding, bool feedback, class Scale>
-HWY_INLINE float encode_block(const Values<feedback>& values, const Scale& scales, float largest,
+template <class Lanes, class Rounding, bool feedback>
+HWY_INLINE float encode_block(const Values<feedback>& values, const BlockScale block, float largest,
                               std::uint8_t* HWY_RESTRICT codes, const std::uint32_t* HWY_RESTRICT draws,
                               float* HWY_RESTRICT residual) {
   const Floats d;
   const std::size_t lanes = hn::Lanes(d);
-  const BlockScale block = scales.of(values);
   if (is_nan_scale(block.scale)) {
     std::memset(codes, 0, values.padded);
     return block.scale;
@@ -117,7 +116,20 @@ class Encoder {
                     std::byte* out) {
     auto* payload = reinterpret_cast<std::uint8_t*>(out) + block_scale_bytes(in.size(), block);
     std::byte* scales = out;
-    for (std::size_t at = 0; at < in.size(); at += block) {
+    std::size_t at = 0;
+    if constexpr (bits > 1 && !Rounding::draws) {
+      const std::size_t group = group_elements / block * block;
+      for (; group > block && at + group <= in.size(); at += group) {
+        float* const kept = feedback ? residual + at : nullptr;
+        if (block == grain)  // a constant length lets the compiler remove the inner loops
+          several(grain, group_elements, in.data() + at, kept, scales, payload);
+        else
+          several(block, group, in.data() + at, kept, scales, payload);
+        scales += group / block * sizeof(float);
+        payload += payload_bytes<bits>(group);
+      }
+    }
+    for (; at < in.size(); at += block) {
       const std::size_t count = std::min(block, in.size() - at);
       float* kept = feedback ? residual + at : nullptr;
       const float scale = count % grain == 0 ? one(first + at, in.data() + at, kept, count, count, payload)
@@ -131,6 +143,29 @@ class Encoder {
   }
 
  private:
+  static constexpr std::size_t group_elements = 1024;
+
+  /// The codes of a block must wait for a horizontal maximum and two divisions. Those of several blocks
+  /// overlap if all their scales are computed first.
+  HWY_INLINE void several(std::size_t block, std::size_t count, const float* in, float* residual,
+                          std::byte* scales, std::uint8_t* payload) {
+    const auto values_at = [&](std::size_t at) {
+      return Values<feedback>{in + at, feedback ? residual + at : nullptr, scratch_.values + at, block,
+                              block};
+    };
+    BlockScale found[group_elements / grain];
+    for (std::size_t at = 0, i = 0; at < count; at += block) found[i++] = scale_.of(values_at(at));
+    std::uint8_t* const codes = bits == 8 ? payload : scratch_.codes;
+    for (std::size_t at = 0, i = 0; at < count; at += block, ++i) {
+      if constexpr (feedback) prefetch_later_values(residual + at, block);
+      encode_block<Lanes, Rounding>(values_at(at), found[i], largest_, codes + at, scratch_.draws,
+                                    feedback ? residual + at : nullptr);
+      std::memcpy(scales + i * sizeof(float), &found[i].scale, sizeof(float));
+    }
+    if constexpr (bits == 4) pack_codes(codes, count, payload);
+    if constexpr (bits == 2) pack_fours(codes, count, payload);
+  }
+
   HWY_ATTR float one(std::uint64_t first, const float* in, float* residual, std::size_t padded,
                      std::size_t count, std::uint8_t* payload) {
     const Values<feedback> values{in, residual, scratch_.values, padded, count};
@@ -140,8 +175,8 @@ class Encoder {
       const std::size_t skipped = first % 4;
       if constexpr (Rounding::draws) fill_draws(draws_, first / 4, padded + skipped, scratch_.draws);
       std::uint8_t* codes = bits == 8 ? payload : scratch_.codes;
-      const float scale =
-          encode_block<Lanes, Rounding>(values, scale_, largest_, codes, scratch_.draws + skipped, residual);
+      const float scale = encode_block<Lanes, Rounding>(values, scale_.of(values), largest_, codes,
+                                                        scratch_.draws + skipped, residual);
       if constexpr (bits == 4) pack_codes(codes, padded, payload);
       if constexpr (bits == 2) pack_fours(codes, padded, payload);
       return scale;
@@ -182,7 +217,7 @@ struct Request {
 
 template <class Lanes, class Rounding, int bits, class Scale>
 HWY_ATTR void encode_rounded(const Request& asked, float largest, const Scale& scale) {
-  const auto run = [&](auto encoder) {
+  const auto run = [&](auto&& encoder) {
     encoder.all(asked.shape.block, asked.first, asked.in, asked.residual, asked.out);
   };
   if (asked.residual != nullptr)
