@@ -98,4 +98,7 @@ TUTTI_HD inline void evaluate(Formula formula, float a, float b, float c, float&
   }
 }
 
+/// Applies a formula to arrays in host memory, with the widest vectors of the processor.
+void apply_on_host(const Elementwise& operation);
+
 }  // namespace tutti::workspace

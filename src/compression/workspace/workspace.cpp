@@ -1,10 +1,7 @@
 #include "workspace/workspace.hpp"
 
-#include <array>
 #include <cmath>
 #include <cstring>
-#include <type_traits>
-#include <utility>
 
 #include "base/huge_pages.hpp"
 #include "codecs/loops/select.hpp"
@@ -13,46 +10,6 @@
 
 namespace tutti::workspace {
 namespace {
-
-/// The formula and the rounding are template arguments, so that the loop has no branches and is vectorized.
-template <Formula formula, DType rounding, bool is_relative>
-void apply_to_all(const Elementwise& operation) {
-  constexpr bool has_half_z = formula == Formula::lookahead;
-  float* __restrict const ys = operation.y;
-  const float* __restrict const xs = operation.x;
-  auto* __restrict const zs = static_cast<std::conditional_t<has_half_z, std::uint16_t, float>*>(operation.z);
-  const float a = operation.a;
-  const float b = operation.b;
-  const float c = operation.c;
-  for (std::uint64_t i = 0, count = operation.count; i < count; ++i) {
-    float x = 0;
-    float z = 0;
-    if constexpr (reads_x(formula)) x = rounded(xs[i], rounding);
-    if constexpr (is_relative) x -= ys[i];
-    if constexpr (has_half_z)
-      z = simd::from_bfloat16(zs[i]);
-    else if constexpr (reads_z(formula))
-      z = zs[i];
-    evaluate(formula, a, b, c, ys[i], x, z);
-    if constexpr (has_half_z)
-      zs[i] = simd::to_bfloat16(z);
-    else if constexpr (writes_z(formula))
-      zs[i] = z;
-  }
-}
-
-template <Formula formula, DType rounding>
-void apply_with_rounding(const Elementwise& operation) {
-  (operation.is_relative ? apply_to_all<formula, rounding, true>
-                         : apply_to_all<formula, rounding, false>)(operation);
-}
-
-template <Formula formula>
-void apply_formula(const Elementwise& operation) {
-  if (operation.rounding == DType::bf16) return apply_with_rounding<formula, DType::bf16>(operation);
-  if (operation.rounding == DType::f16) return apply_with_rounding<formula, DType::f16>(operation);
-  apply_with_rounding<formula, DType::f32>(operation);
-}
 
 class HostWorkspace final : public Workspace {
  public:
@@ -83,19 +40,27 @@ class HostWorkspace final : public Workspace {
   }
 
   void apply(const Elementwise& operation) override {
-    // Divisions are slow enough to need the widest vectors, and most divisors count ranks.
+    // Most divisors count ranks, and simd::divide() multiplies if that number is a power of two.
     const float a = operation.a;
     if (operation.formula == Formula::divide && a >= 1 && a < 0x1p24F && a == std::floor(a))
       return simd::divide({operation.y, operation.count}, static_cast<std::uint64_t>(a));
-    [&]<unsigned... formulas>(std::integer_sequence<unsigned, formulas...>) {
-      constexpr std::array loops{&apply_formula<static_cast<Formula>(formulas)>...};
-      loops[static_cast<unsigned>(operation.formula)](operation);
-    }
-    (std::make_integer_sequence<unsigned, formula_count>());
+    apply_on_host(operation);
   }
+
+  // Five arrays of this size fit into the L2 cache of every current processor.
+  std::size_t tile_elements() const override { return 4 * codecs::squares_chunk; }
 
   double norm(std::span<const float> values) override {
     return std::sqrt(codecs::loops::sum_of_squares(values.data(), values.size()));
+  }
+
+  double norm_of_tiles(std::span<const float> values, const TileVisitor& produce) override {
+    codecs::loops::SumOfSquares sum;
+    for_each_tile({0, values.size()}, [&](base::Range tile) {
+      produce(tile);
+      sum.add(values.subspan(tile.first, tile.size()));
+    });
+    return std::sqrt(sum.total());
   }
 
   std::uint64_t hash(simd::Source values, std::size_t count, std::uint64_t first) override {
@@ -108,6 +73,14 @@ class HostWorkspace final : public Workspace {
 };
 
 }  // namespace
+
+void Workspace::for_each_tile(base::Range range, const TileVisitor& visit) const {
+  const std::size_t size = tile_elements();
+  for (std::size_t at = range.first, end = 0; at < range.last; at = end) {
+    end = at + std::min(size, range.last - at);
+    visit({at, end});
+  }
+}
 
 bool Workspace::all_finite(std::span<const float> values) {
   FiniteCheck check(*this);

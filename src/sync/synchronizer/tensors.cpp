@@ -152,6 +152,11 @@ Workspace& Tensors::home() const {
   return gpu_ != nullptr && std::ranges::all_of(entries_, is_there) ? *gpu_ : workspace::host();
 }
 
+bool Tensors::are_addressable_in(const Workspace& where) const {
+  return std::ranges::all_of(
+      entries_, [&](const Entry& entry) { return entry.home == &where && !entry.has_callbacks(); });
+}
+
 /// Calls visit(entry, offset in the tensor, count) for each tensor that has elements in the range.
 template <class Visit>
 void Tensors::for_each_part(base::Range range, const Visit& visit) const {

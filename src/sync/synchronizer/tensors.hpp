@@ -61,6 +61,9 @@ class Tensors {
   /// Returns the GPU workspace if all tensors are on the GPU, and the host workspace otherwise.
   Workspace& home() const;
 
+  /// Whether all tensors are in this workspace, and none is behind callbacks.
+  bool are_addressable_in(const Workspace& where) const;
+
   std::span<const Entry> entries() const { return entries_; }
 
   std::size_t size() const { return size_; }

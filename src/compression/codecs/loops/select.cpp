@@ -178,16 +178,6 @@ double squares_of_chunk(const float* values, std::size_t count) {
   return pairwise_sum(sums);
 }
 
-double sum_of_squares_here(const float* values, std::size_t count) {
-  std::array<double, squares_totals> totals{};
-  for (std::size_t chunk = 0; chunk * squares_chunk < count; ++chunk) {
-    const std::size_t first = chunk * squares_chunk;
-    totals[chunk % squares_totals] +=
-        squares_of_chunk(values + first, std::min(squares_chunk, count - first));
-  }
-  return pairwise_sum(totals);
-}
-
 void add_and_measure_here(const float* in, float* values, std::size_t count, MagnitudeStatistics& extent) {
   const Floats d;
   const Ints di;
@@ -256,7 +246,7 @@ namespace tutti::codecs::loops {
 HWY_EXPORT(find_here);
 HWY_EXPORT(add_and_find_here);
 HWY_EXPORT(momentum_and_find_here);
-HWY_EXPORT(sum_of_squares_here);
+HWY_EXPORT(squares_of_chunk);
 HWY_EXPORT(add_and_measure_here);
 HWY_EXPORT(count_passing_here);
 
@@ -274,8 +264,22 @@ std::size_t momentum_and_find(const float* in, Momentum momentum, float* values,
   return HWY_DYNAMIC_DISPATCH(momentum_and_find_here)(in, momentum, values, count, cut, found);
 }
 
+void SumOfSquares::add(std::span<const float> values) {
+  for (std::size_t at = 0; at < values.size(); at += squares_chunk) {
+    const std::size_t count = std::min(squares_chunk, values.size() - at);
+    totals_[chunks_++ % squares_totals] += HWY_DYNAMIC_DISPATCH(squares_of_chunk)(values.data() + at, count);
+  }
+}
+
+double SumOfSquares::total() const {
+  std::array sums = totals_;
+  return pairwise_sum(sums);
+}
+
 double sum_of_squares(const float* values, std::size_t count) {
-  return HWY_DYNAMIC_DISPATCH(sum_of_squares_here)(values, count);
+  SumOfSquares sum;
+  sum.add({values, count});
+  return sum.total();
 }
 
 void add_and_measure(const float* in, float* values, std::size_t count, MagnitudeStatistics& extent) {

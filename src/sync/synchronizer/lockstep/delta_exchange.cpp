@@ -159,6 +159,7 @@ DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, Divergen
       check_(check),
       own_steps_(own_steps),
       completed_until_(run.step),
+      uses_tiles_(run.parameters.are_addressable_in(workspace_)),
       residuals_(workspace_) {
   if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
   if (codec_) warn_of_momentum(run, *codec_);
@@ -204,22 +205,36 @@ void DeltaExchange::apply_with_global_model(std::size_t first, Formula formula, 
   }
 }
 
-std::span<float> DeltaExchange::read_delta(const Fragment& fragment, Array<float>& buffer) const {
-  const std::span<float> delta = buffer.resize(fragment.range.size());
+void DeltaExchange::subtract_global_model(base::Range range, std::span<float> delta) const {
   const auto subtract = [&](std::size_t first, std::span<float> replica) {
-    apply_with_global_model(first, Formula::sum, delta.subspan(first - fragment.range.first, replica.size()),
-                            -1, replica.data());
+    apply_with_global_model(first, Formula::sum, delta.subspan(first - range.first, replica.size()), -1,
+                            replica.data());
   };
-  run_.parameters.inspect(fragment.range, subtract, workspace_);
-  return delta;
+  run_.parameters.inspect(range, std::cref(subtract), workspace_);
 }
 
-DeltaReport DeltaExchange::report(std::size_t fragment, std::span<const float> delta) {
+std::span<float> DeltaExchange::read_delta(const Fragment& fragment, Array<float>& buffer) const {
+  subtract_global_model(fragment.range, buffer.resize(fragment.range.size()));
+  return buffer.span();
+}
+
+double DeltaExchange::take_delta(const Fragment& fragment) {
+  const std::size_t first = fragment.range.first;
+  const auto take = [&](base::Range tile) {
+    const std::span<float> delta = sum_.span().subspan(tile.first, tile.size());
+    subtract_global_model({first + tile.first, first + tile.last}, delta);
+    if (!sent_.empty()) workspace_.copy(sent_.span().subspan(tile.first), delta);
+  };
+  if (uses_tiles_) return workspace_.norm_of_tiles(sum_.span(), take);
+  take({0, fragment.range.size()});
+  return workspace_.norm(sum_.span());
+}
+
+DeltaReport DeltaExchange::report(std::size_t fragment, const std::function<double()>& norm) {
   const Fragment& part = fragments_[fragment];
-  DeltaReport own = check_.report(
-      fragment, [&] { return workspace_.norm(delta); },
-      policy_.global_model.values().subspan(part.range.first, delta.size()),
-      own_steps_.last_with_data > part.sent_at);
+  DeltaReport own = check_.report(fragment, norm,
+                                  policy_.global_model.values().subspan(part.range.first, part.range.size()),
+                                  own_steps_.last_with_data > part.sent_at);
   set_weight(own, run_, own_steps_, part.sent_at);
   return own;
 }
@@ -246,11 +261,13 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
       check_.set_norm(i, workspace_.norm(read_delta(fragments_[i], sum_)));
   }
   const Fragment& part = fragments_[fragment];
-  own_report_ = report(fragment, read_delta(part, sum_));
+  const std::span<float> delta = sum_.resize(part.range.size());
+  const bool keeps_sent = due > run_.step || (codec_ && codec_->has_feedback());
+  sent_.resize(keeps_sent ? delta.size() : 0);
+  own_report_ = report(fragment, [&] { return take_delta(part); });
   // A non-finite replica is always dropped, so reset it now. With FSDP2, the NaN would otherwise spread to
   // the other shards during the delay, and back to this one after its reset.
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
-  const std::span<float> delta = sum_.resize(part.range.size());
   const bool has_new_time = std::exchange(timed_steps_, run_.timer.steps()) != run_.timer.steps();
   // A straggler that a new generation has moved ahead also lacks recent steps, but it has not run out of
   // data.
@@ -269,10 +286,8 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
   const bool withholds = own_report_.size == DeltaReport::Size::outlier;
   if (withholds) workspace_.zero(delta);
   apply_factor(delta, own_report_);
-  if (withholds || due > run_.step || (codec_ && codec_->has_feedback()))
+  if (withholds || (keeps_sent && own_report_.factor != 1))
     workspace_.copy(sent_.resize(delta.size()), delta);
-  else
-    sent_.resize(0);
   if (run_.elastic && due > run_.step && policy_.global_model.pull() == 1)
     run_.elastic->pending_merge = {.to_version = run_.version_after_exchange(run_.step),
                                    .first = part.range.first,
@@ -359,16 +374,8 @@ void DeltaExchange::merge() {
     if (weights.ranks > 0) part.divisor = weights.divisor;
     const methods::GlobalModel::Exchange exchange{.replicas = std::max(1.0, weights.replicas),
                                                   .step = flight.sent_at};
-    const std::span<float> sum = sum_.span();
-    upload_deltas(run_, policy_.global_model, *part.sum, sum, part.divisor, exchange);
-    workspace_.divide(sum, part.divisor);
-    if (const float factor = flight.reports[own].factor; factor != 1 && !sent_.empty())
-      workspace_.divide(sent_.span(), static_cast<double>(factor));
-    keep_unsent(part.range);
-    policy_.global_model.move_by(part.range.first, sum, exchange);
-    const std::optional<double> distance = run_.distance_to(
-        policy_.global_model.values().subspan(part.range.first, sum.size()), part.range.first);
-    move_replica(part.range);
+    upload_deltas(run_, policy_.global_model, *part.sum, sum_.span(), part.divisor, exchange);
+    const std::optional<double> distance = apply_sum(part, flight.reports[own].factor, exchange);
     part.sent_at = flight.sent_at;
     run_.count_exchange({}, distance, ExchangeStart{flight.sent_at, flight.began.value_or(run_.call_began)});
   }
@@ -384,19 +391,41 @@ void DeltaExchange::merge() {
   if (policy_.pace.follows_speed) adapt_pace(flight);
 }
 
-void DeltaExchange::keep_unsent(base::Range range) {
-  if (sent_.empty()) return;
-  const auto subtract = [&](std::size_t first, std::span<float> replica) {
-    apply_with_global_model(first, Formula::remainder,
-                            sent_.span().subspan(first - range.first, replica.size()), 1, replica.data());
+std::optional<double> DeltaExchange::apply_sum(const Fragment& part, float own_factor,
+                                               const methods::GlobalModel::Exchange& exchange) {
+  std::optional<double> distance;
+  const auto apply_to = [&](base::Range tile) {
+    const std::size_t at = tile.first - part.range.first;
+    const std::span<float> mean = sum_.span().subspan(at, tile.size());
+    const std::span<float> sent = sent_.empty() ? sent_.span() : sent_.span().subspan(at, tile.size());
+    workspace_.divide(mean, part.divisor);
+    if (own_factor != 1 && !sent.empty()) workspace_.divide(sent, static_cast<double>(own_factor));
+    keep_unsent(tile, sent);
+    policy_.global_model.move_by(tile.first, mean, exchange);
+    distance = run_.distance_to(policy_.global_model.values().subspan(tile.first, tile.size()), tile.first);
+    move_replica(tile, sent, mean);
   };
-  run_.parameters.inspect(range, subtract, workspace_);
+  // The distance is that of the whole fragment.
+  if (uses_tiles_ && !run_.options.research.measures_distance)
+    workspace_.for_each_tile(part.range, apply_to);
+  else
+    apply_to(part.range);
+  return distance;
 }
 
-void DeltaExchange::move_replica(base::Range range) {
-  if (policy_.global_model.pull() == 1) return write_global_model(range, sent_.span());
-  const std::span<float> target = sent_.empty() ? sum_.span() : sent_.span();
-  apply_with_global_model(range.first, sent_.empty() ? Formula::assign : Formula::add, target);
+void DeltaExchange::keep_unsent(base::Range range, std::span<float> sent) {
+  if (sent.empty()) return;
+  const auto subtract = [&](std::size_t first, std::span<float> replica) {
+    apply_with_global_model(first, Formula::remainder, sent.subspan(first - range.first, replica.size()), 1,
+                            replica.data());
+  };
+  run_.parameters.inspect(range, std::cref(subtract), workspace_);
+}
+
+void DeltaExchange::move_replica(base::Range range, std::span<float> unsent, std::span<float> scratch) {
+  if (policy_.global_model.pull() == 1) return write_global_model(range, unsent);
+  const std::span<float> target = unsent.empty() ? scratch : unsent;
+  apply_with_global_model(range.first, unsent.empty() ? Formula::assign : Formula::add, target);
   const auto pull = [&](std::size_t first, std::span<float> replica) {
     workspace_.move_towards(replica, target.subspan(first - range.first), policy_.global_model.pull());
   };
@@ -473,7 +502,7 @@ DeltaExchange::AllReports DeltaExchange::gather_reports(Array<float>& buffer) {
   const auto ranks = static_cast<std::size_t>(run_.world.size());
   std::vector<DeltaReport> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
-    own.push_back(report(i, read_delta(fragments_[i], buffer)));
+    own.push_back(report(i, [&] { return workspace_.norm(read_delta(fragments_[i], buffer)); }));
   const float largest = std::ranges::max(own, {}, &DeltaReport::largest_norm).largest_norm;
   for (DeltaReport& each : own) each.largest_norm = largest;
   std::vector<DeltaReport> all(own.size() * ranks);

@@ -178,14 +178,21 @@ class DeltaExchange : private base::NonCopyable {
                                float factor = 1, float* z = nullptr) const;
   /// Computes the delta x - R(g) of a fragment in `buffer`, and returns it.
   std::span<float> read_delta(const Fragment& fragment, Array<float>& buffer) const;
-  DeltaReport report(std::size_t fragment, std::span<const float> delta);
+  void subtract_global_model(base::Range range, std::span<float> delta) const;
+  /// Computes the delta of a fragment in `sum_`, and also in `sent_` unless that is empty. Returns its norm.
+  double take_delta(const Fragment& fragment);
+  DeltaReport report(std::size_t fragment, const std::function<double()>& norm);
   /// Multiplies this rank's delta by the factor in its report.
   void apply_factor(std::span<float> delta, const DeltaReport& own) const;
-  /// Replaces q in `sent_` by x - R(g) - q, the part of the delta that was not sent. Call it before the outer
+  /// Moves the global model by the mean of the deltas in `sum_`, and then the replica. Returns the result of
+  /// Run::distance_to() between these two moves.
+  std::optional<double> apply_sum(const Fragment& part, float own_factor,
+                                  const methods::GlobalModel::Exchange& exchange);
+  /// Replaces q in `sent` by x - R(g) - q, the part of the delta that was not sent. Call it before the outer
   /// optimizer changes g.
-  void keep_unsent(base::Range range);
-  /// Sets the replica to the new global model plus the remainder that keep_unsent() has left in `sent_`.
-  void move_replica(base::Range range);
+  void keep_unsent(base::Range range, std::span<float> sent);
+  /// Sets the replica to the new global model plus the remainder from keep_unsent(), which may be empty.
+  void move_replica(base::Range range, std::span<float> unsent, std::span<float> scratch);
   void restart_replica();
   /// Sets a range of the replica to R(g) + `plus`. An empty `plus` counts as zero.
   void write_global_model(base::Range range, std::span<float> plus = {});
@@ -205,6 +212,7 @@ class DeltaExchange : private base::NonCopyable {
   DivergenceCheck& check_;
   const OwnSteps& own_steps_;
   std::uint64_t completed_until_;
+  bool uses_tiles_;  ///< a tile is too small to pay for a callback, or for a copy over PCIe
   double replicas_ = run_.replica_map.count();
   std::vector<Rounding> roundings_;  ///< they cover all parameters, in order
   std::unique_ptr<Codec> codec_;

@@ -444,3 +444,38 @@ TEST_CASE("auto holds no more than its plan, and changes that in place") {
            "the state has moved");
   });
 }
+
+TEST_CASE("an exchange in tiles has the bits of one that visits the whole model at once") {
+  const char* const method =
+      GENERATE("local:period=2", "local:period=2+int4", "diloco:period=2+blocktopk:values=2bit:density=0.15",
+               "local:period=4:fragments=2:delay=1:pace=1,0.5+int8", "easgd:period=2");
+  // Tensors end inside tiles, and span several. Those behind callbacks are not divided into tiles.
+  const std::vector<std::size_t> counts{5, 20'000, 8192, 1, 13'001};
+  const auto train = [&](bool has_callbacks) {
+    std::vector<std::vector<Floats>> replicas(2);
+    run_local(2, {}, [&](Communicator& world) {
+      std::vector<Floats>& model = replicas[static_cast<std::size_t>(world.rank())];
+      std::vector<Synchronizer::Tensor> tensors;
+      for (const std::size_t count : counts) {
+        Floats& values = model.emplace_back(noise(count, count));
+        tensors.push_back({.name = std::to_string(count), .count = count});
+        if (!has_callbacks) tensors.back().values = std::span(values);
+      }
+      SyncOptions options{.method = method};
+      options.hooks.read = [&](std::size_t tensor, std::size_t offset, std::span<float> to) {
+        std::ranges::copy(std::span(model[tensor]).subspan(offset, to.size()), to.begin());
+      };
+      options.hooks.write = [&](std::size_t tensor, std::size_t offset, std::span<const float> from) {
+        std::ranges::copy(from, std::span(model[tensor]).subspan(offset).begin());
+      };
+      Synchronizer sync(world, tensors, options);
+      while (const auto request = sync.next(13)) {
+        if (request->wants_gradient) continue;
+        const std::uint64_t seed = 8 * request->step + static_cast<std::uint64_t>(world.rank());
+        for (Floats& values : model) workspace::host().add(values, noise(values.size(), seed), 0.01F);
+      }
+    });
+    return replicas;
+  };
+  CHECK((train(false) == train(true)));
+}
