@@ -1,5 +1,7 @@
 tutti_descriptors(codecs HEADER codecs/codec.hpp TYPE CodecDescriptor FUNCTION codec_table)
 tutti_layer(codecs SOURCES ${codecs} loops/block.cpp loops/lowrank.cpp loops/scalar_blocks.cpp loops/select.cpp
-            sparse/select.cpp sparse/two_bits.cpp sparse/wire.cpp
+            loops/select_many.cpp loops/two_bits.cpp sparse/select.cpp sparse/wire.cpp
             LIBRARIES PkgConfig::hwy)
 tutti_simd(tutti_codecs)
+# Otherwise GCC does not vectorize a loop that subtracts under a condition. The results are the same.
+set_source_files_properties(loops/two_bits.cpp PROPERTIES COMPILE_OPTIONS -fno-trapping-math)

@@ -13,8 +13,9 @@
 #include "codecs/arithmetic/select.hpp"
 #include "codecs/codec.hpp"
 #include "codecs/device_format.hpp"
+#include "codecs/loops/select_many.hpp"
+#include "codecs/loops/two_bits.hpp"
 #include "codecs/sparse/select.hpp"
-#include "codecs/sparse/two_bits.hpp"
 
 namespace tutti::codecs {
 namespace {
@@ -72,7 +73,11 @@ class BlockTopK final : public Codec {
     std::size_t used = 0;
     for (std::size_t at = 0; at < in.size(); at += block()) {
       const std::size_t count = std::min(block(), in.size() - at);
-      select(in.subspan(at, count), residual.subspan(at, count), thresholds[(slice.offset + at) / block()]);
+      float& threshold = thresholds[(slice.offset + at) / block()];
+      if (selection_.density < min_density_for_counting)
+        select_few(in.subspan(at, count), residual.subspan(at, count), threshold);
+      else
+        select_many(in.subspan(at, count), residual.subspan(at, count), threshold);
       entries_.drop_overflow_from(residual.subspan(at, count));
       used += write(residual.subspan(at, count), out.subspan(used));
       if (const float decay = selection_.decay; decay != 1) {
@@ -99,6 +104,8 @@ class BlockTopK final : public Codec {
   }
 
  private:
+  static constexpr double min_density_for_counting = 0.03;
+
   std::size_t in_block(std::size_t count) const { return selected_count(selection_.density, count); }
 
   bool rounds() const { return selection_.values == Values::bf16; }
@@ -111,7 +118,7 @@ class BlockTopK final : public Codec {
 
   /// Selects the largest values exactly, usually in one pass: slightly below the previous threshold are
   /// nearly all candidates. If there are too few, a second pass follows.
-  void select(std::span<const float> in, std::span<float> residual, float& threshold) {
+  void select_few(std::span<const float> in, std::span<float> residual, float& threshold) {
     constexpr Key slack = 1U << 18U;  // 3 to 6 % of the threshold
     const Key last = key_of(threshold);
     Key guess = last > slack + min_key && last < infinity_key ? last - slack : min_key;
@@ -126,10 +133,19 @@ class BlockTopK final : public Codec {
     threshold = entries_.size() == 0 ? 0.0F : base::float_of(smallest);
   }
 
+  /// Selects the same values. A block without a threshold begins with that of the block before it.
+  void select_many(std::span<const float> in, std::span<float> residual, float& threshold) {
+    const std::size_t wanted = in_block(in.size());
+    latest_ =
+        loops::select_many(in, residual, wanted, threshold != 0 ? key_of(threshold) : latest_, entries_);
+    if (entries_.size() > wanted) keep_largest(entries_, wanted, residual);  // there are ties
+    threshold = base::float_of(latest_);
+  }
+
   std::size_t write(std::span<float> residual, std::span<std::byte> out) {
     const SparseBlock layout(selection_, residual.size());
     if (selection_.values == Values::two_bits) {
-      write_two_bits(layout, entries_, residual, out);
+      loops::write_two_bits(layout, entries_, residual, out);
       return layout.bytes();
     }
     std::byte* values = out.data();
@@ -151,7 +167,7 @@ class BlockTopK final : public Codec {
 
   void add_block(std::span<const std::byte> in, std::span<float> sum) const {
     const std::size_t count = in_block(sum.size());
-    if (selection_.values == Values::two_bits) return add_two_bits({selection_, sum.size()}, in, sum);
+    if (selection_.values == Values::two_bits) return loops::add_two_bits({selection_, sum.size()}, in, sum);
     const std::byte* const indices = in.data() + count * value_bytes();
     std::size_t min_index = 0;
     for (std::size_t i = 0; i < count; ++i) {
@@ -174,6 +190,7 @@ class BlockTopK final : public Codec {
   bool has_owners_;
   DeviceFormat device_format_;
   SparseValues entries_;
+  Key latest_ = min_key;  ///< the threshold of the last block
 };
 
 std::unique_ptr<Codec> make_blocktopk(OptionParser& options) {

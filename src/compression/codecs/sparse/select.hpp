@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "codecs/arithmetic/select.hpp"
+#include "simd/simd.hpp"
 
 /// Selects the largest values of an array, reading it only once if a good threshold is known.
 ///
@@ -33,7 +34,7 @@ struct SparseValues {
   /// If NaN or infinity is among the values, sets all such elements of `kept` to zero. After an overflow
   /// there are more of them than one encoding holds, and the rest would spoil the following steps.
   void drop_overflow_from(std::span<float> kept) const {
-    if (std::ranges::all_of(value, [](float x) { return std::isfinite(x); })) return;
+    if (simd::all_finite(value)) return;
     std::ranges::replace_if(
         kept, [](float x) { return !std::isfinite(x); }, 0.0F);
   }

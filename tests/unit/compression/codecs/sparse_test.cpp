@@ -15,6 +15,7 @@
 #include "codecs/loops/select.hpp"
 #include "codecs/sparse/select.hpp"
 #include "codecs/sparse/wire.hpp"
+#include "simd/simd.hpp"
 #include "support/catch.hpp"
 #include "tutti/error.hpp"
 
@@ -172,6 +173,38 @@ TEST_CASE(
   }
   // 128 entries of 9 bits, and the header.
   CHECK(make_codec("blocktopk:block=4096:density=0.03125:values=2bit")->max_bytes(4096) == 150);
+}
+
+TEST_CASE("blocktopk sends what sorting selects, at every density and on every instruction set") {
+  for (const std::string_view target : simd::simd_targets()) {
+    simd::force_simd_target(target);
+    for (const std::size_t count : {1UL, 37UL, 3001UL}) {
+      for (const auto& [name, values] : distributions(count)) {
+        for (const std::string density : {"0.02", "0.04", "0.15", "1"}) {
+          INFO(target << ", " << name << ", " << count << " elements, density " << density);
+          const auto exact = make_codec("blocktopk:density=" + density);
+          const auto coarse = make_codec("blocktopk:values=2bit:density=" + density);
+          CodecState state(count);
+          std::vector<float> sum(count);
+          // Each step begins with a threshold that is far too low or too high.
+          for (const float factor : {1.0F, 1e6F, 1e-6F}) {
+            std::vector<float> in = values;
+            for (std::size_t i = 0; i < count; ++i) sum[i] += in[i] *= factor;
+            const auto expected = largest(sum, selected_count(std::stod(density), count));
+            CodecState fresh(count);
+            const Sent in_two_bits = send(*coarse, slice_at_step(count), sum, fresh);
+            // The level of denormal numbers may round to zero.
+            REQUIRE(std::ranges::includes(expected, in_two_bits.index));
+            REQUIRE((in_two_bits.index.size() == expected.size() || name == "denormal"));
+            REQUIRE(send(*exact, slice_at_step(count), in, state).index == expected);
+            for (const std::uint32_t i : expected) sum[i] = 0;
+            REQUIRE(kept(state) == sum);
+          }
+        }
+      }
+    }
+  }
+  simd::force_simd_target("");
 }
 
 TEST_CASE("the residual of blocktopk decays before each use") {
@@ -440,8 +473,8 @@ TEST_CASE("indices are written in the shortest format and decoded correctly") {
 
 TEST_CASE("decoding damaged messages throws or returns, and never accesses other memory") {
   base::Random random(4);
-  for (const std::string name : {"topk", "topk:density=0.2", "blocktopk", "blocktopk:values=2bit", "dgc",
-                                 "redsync:small=0", "redsync"}) {
+  for (const std::string name : {"topk", "topk:density=0.2", "blocktopk", "blocktopk:values=2bit",
+                                 "blocktopk:values=2bit:density=0.3", "dgc", "redsync:small=0", "redsync"}) {
     constexpr std::size_t count = 5000;
     const auto codec = make_codec(name);
     CodecState state(count);

@@ -7,7 +7,7 @@
 #include "codecs/sparse/select.hpp"
 
 /// Writes and reads a SparseBlock that has two bits for each value.
-namespace tutti::codecs {
+namespace tutti::codecs::loops {
 
 /// Writes layout.bytes() bytes, and stores the rounding error of each entry at its index in `residual`.
 void write_two_bits(SparseBlock layout, const SparseValues& entries, std::span<float> residual,
@@ -15,4 +15,4 @@ void write_two_bits(SparseBlock layout, const SparseValues& entries, std::span<f
 /// Adds the entries to `sum`. Throws MismatchError if they are impossible.
 void add_two_bits(SparseBlock layout, std::span<const std::byte> in, std::span<float> sum);
 
-}  // namespace tutti::codecs
+}  // namespace tutti::codecs::loops
