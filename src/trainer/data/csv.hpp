@@ -33,6 +33,15 @@ class RowReader : private base::NonCopyable {
   /// The line where the row begins, counted from 1. Lines end with LF, CR LF or CR.
   std::size_t line() const { return line_; }
 
+  /// The text after the current row, for a caller that reads simple rows itself.
+  std::string_view rest() const { return rest_; }
+
+  /// Skips a line of this length, with its end, and returns its number.
+  std::size_t skip_line(std::size_t bytes) {
+    rest_.remove_prefix(bytes);
+    return line_ = next_line_++;
+  }
+
  private:
   void read_row();
   void read_plain(std::string& cell);

@@ -226,16 +226,24 @@ std::vector<float> encode_rows(const Table& table, std::span<const std::size_t> 
   const std::size_t features = columns.size();
   const std::vector<double>& fill = format.fill.empty() ? format.mean : format.fill;
   std::vector<float> x(rows.size() * features);
-  for (std::size_t f = 0; f < features; ++f) {
-    if (format.is_categorical(f)) continue;
-    const Column& column = table.columns[columns[f]];
-    for (std::size_t i = 0; i < rows.size(); ++i) {
-      const double value = column.values[rows[i]];
-      const float scaled = format.scaled(f, std::isnan(value) ? fill[f] : value);
-      base::require(std::isfinite(scaled),
-                    "{} line {} {}: the value {} is too far from those of the training data", table.file,
-                    table.lines[rows[i]], column.title, value);
-      x[i * features + f] = scaled;
+  // Rows are visited in the order of the file, a few at a time, so that each cache line is loaded only once.
+  std::vector<std::pair<std::size_t, std::size_t>> in_order;
+  for (std::size_t i = 0; i < rows.size(); ++i) in_order.emplace_back(rows[i], i);
+  std::ranges::sort(in_order);
+  constexpr std::size_t tile = 64;
+  for (std::size_t first = 0; first < rows.size(); first += tile) {
+    for (std::size_t f = 0; f < features; ++f) {
+      if (format.is_categorical(f)) continue;
+      const Column& column = table.columns[columns[f]];
+      for (const auto& [row, i] : std::span(in_order).subspan(first, std::min(tile, rows.size() - first))) {
+        const double value = column.values[row];
+        const float scaled = format.scaled(f, std::isnan(value) ? fill[f] : value);
+        if (!std::isfinite(scaled))
+          base::fail<InvalidArgument>(
+              "{} line {} {}: the value {} is too far from those of the training data", table.file,
+              table.lines[row], column.title, value);
+        x[i * features + f] = scaled;
+      }
     }
   }
   for (const auto& [c, known] : categories_by_column(columns, format)) {

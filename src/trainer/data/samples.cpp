@@ -59,6 +59,7 @@ struct Spread {
 
 Spread spread_of(const Column& column, std::span<const std::size_t> rows) {
   std::vector<double> values;
+  values.reserve(rows.size());
   for (const std::size_t row : rows) {
     if (!std::isnan(column.values[row])) values.push_back(column.values[row]);
   }

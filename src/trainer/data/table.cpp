@@ -23,8 +23,12 @@ namespace {
 
 constexpr double not_a_number = std::numeric_limits<double>::quiet_NaN();
 
+bool is_digit(char c) {
+  return c >= '0' && c <= '9';
+}
+
 bool is_digits(std::string_view text) {
-  return std::ranges::all_of(text, [](char c) { return c >= '0' && c <= '9'; });
+  return std::ranges::all_of(text, is_digit);
 }
 
 /// Returns whether a cell without spaces around it is a missing value, in a column without the sign '+'.
@@ -80,6 +84,25 @@ bool is_code(std::string_view text) {
   return text.size() > 1 && (text[0] == '0' || text.size() > exact_digits) && is_digits(text);
 }
 
+/// Reads the usual kind of number, such as -12.5 or 1e-3, from the beginning of a text, with the result of
+/// parse_cell(). Returns its length, or 0 for anything else, also for a code.
+std::size_t read_plain_number(std::string_view text, Cell& cell) {
+  const std::size_t first = text.starts_with('-') ? 1 : 0;
+  std::size_t sign = first;
+  while (sign < text.size() && is_digit(text[sign])) ++sign;
+  if (sign == first) return 0;
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), cell.value);
+  if (error != std::errc{}) return 0;
+  const std::string_view number(text.data(), end);
+  if (sign < number.size() && number[sign] == '.') {
+    cell.kind =
+        number.size() == sign + 4 && is_grouped(number, sign) ? CellKind::grouped_point : CellKind::point;
+    return number.size();
+  }
+  cell.kind = CellKind::whole;
+  return is_code(number) ? 0 : number.size();
+}
+
 /// New inputs are often too few for a guess, so they have the separator of the training data, unless that
 /// gives their first row fewer columns than the model needs.
 char choose_separator(std::string_view text, const std::string& file, const Format& known) {
@@ -112,8 +135,19 @@ class TableReader {
     take_header(first, known);
     ids_.resize(table_.columns.size());
     for (const TextRow& row : first) add(row.cells, row.line);
+    // The first rows tell how many follow. Pages that stay unused cost nothing.
+    const std::size_t row_bytes = (text.size() - reader.rest().size()) / (first.size() + 1) + 1;
+    for (Column& column : table_.columns)
+      column.values.reserve(text.size() / std::max(row_bytes, table_.columns.size()) * 9 / 8);
     first.clear();
-    while (reader.next()) add(reader.cells(), reader.line());
+    const auto is_number = [](const std::string& name) { return !std::isnan(parse_cell(name).value); };
+    const bool may_be_plain =
+        std::string_view(",;|\t ").contains(separator) && std::ranges::none_of(header_, is_number);
+    while (true) {
+      if (may_be_plain && add_plain_row(reader, separator)) continue;
+      if (!reader.next()) break;
+      add(reader.cells(), reader.line());
+    }
     if (repeated_headers_ > 0)
       table_.notes.push_back(
           fmt::format("skipped {} repeated header{}", repeated_headers_, repeated_headers_ == 1 ? "" : "s"));
@@ -150,6 +184,48 @@ class TableReader {
     first.erase(first.begin());
   }
 
+  /// Adds the next line without copying its cells, if it is a whole row without quotes. It must also have a
+  /// number, which shows that it is neither blank nor a header.
+  bool add_plain_row(RowReader& reader, char separator) {
+    std::string_view rest = reader.rest();
+    const auto ends_cell = [separator](char c) {
+      return c == separator || c == '\n' || c == '\r' || c == '"';
+    };
+    bool has_number = false;
+    row_.resize(table_.columns.size());
+    for (auto& [text, cell] : row_) {
+      std::size_t length = read_plain_number(rest, cell);
+      if (length > 0 && length < rest.size() && ends_cell(rest[length])) {
+        has_number = true;
+      } else {
+        length = static_cast<std::size_t>(std::ranges::find_if(rest, ends_cell) - rest.begin());
+        cell.kind = CellKind::text;
+        if (separator == ' ') return false;  // several spaces are one separator
+      }
+      text = rest.substr(0, length);
+      rest.remove_prefix(length);
+      const bool is_last = &text == &row_.back().first;
+      if (is_last && rest.starts_with('\r')) rest.remove_prefix(1);
+      if (!rest.starts_with(is_last ? '\n' : separator)) return false;
+      rest.remove_prefix(1);
+    }
+    if (!has_number) return false;
+    const std::size_t line = reader.skip_line(reader.rest().size() - rest.size());
+    for (std::size_t c = 0; const auto& [text, cell] : row_) {
+      Column& column = table_.columns[c];
+      std::size_t& count = column.kinds[static_cast<std::size_t>(cell.kind)].count;
+      if (cell.kind == CellKind::text || count == 0) {
+        add(trim(text), line, c);
+      } else {
+        ++count;
+        column.values.push_back(cell.value);
+      }
+      ++c;
+    }
+    table_.lines.push_back(line);
+    return true;
+  }
+
   void add(std::span<const std::string> cells, std::size_t line) {
     // Concatenated files repeat their header.
     if (!header_.empty() && std::ranges::equal(cells, header_)) {
@@ -179,6 +255,8 @@ class TableReader {
   }
 
   Table table_;
+  std::vector<std::pair<std::string_view, Cell>>
+      row_;  ///< of add_plain_row(); cells of kind `text` are unread
   std::vector<std::unordered_map<std::string, std::uint32_t>> ids_;  ///< the inverse of each Column::strings
   std::vector<std::string> header_;  ///< as it is in the file; empty if a row of data may equal it
   std::size_t repeated_headers_ = 0;

@@ -100,7 +100,9 @@ std::size_t line_at(std::string_view text, std::size_t position) {
 }
 
 bool is_ascii(std::string_view text) {
-  return std::ranges::none_of(text, [](char c) { return static_cast<unsigned char>(c) >= 0x80; });
+  char all = 0;  // without an early exit, the loop is vectorized
+  for (const char c : text) all |= c;
+  return static_cast<unsigned char>(all) < 0x80;
 }
 
 struct EndInflate {
@@ -225,7 +227,11 @@ std::string read_file(const std::string& path) {
   errno = 0;
   std::ifstream file(path, std::ios::binary);
   if (!file) base::fail<InvalidArgument>("cannot open '{}': {}", path, base::errno_text(errno));
-  std::string content((std::istreambuf_iterator<char>(file)), std::istreambuf_iterator<char>());
+  std::string content;
+  const std::uintmax_t size = std::filesystem::file_size(path, error);  // a pipe has none
+  if (!error) content.reserve(size);
+  for (std::array<char, 1 << 16> part; file.read(part.data(), part.size()).gcount() > 0;)
+    content.append(part.data(), static_cast<std::size_t>(file.gcount()));
   if (file.bad()) base::fail<SystemError>("cannot read '{}': {}", path, base::errno_text(errno));
   // The contents decide, not the name: gzip files begin with these two bytes.
   const bool gzip = content.size() >= 2 && content[0] == '\x1f' && content[1] == '\x8b';

@@ -206,3 +206,53 @@ TEST_CASE("text in other encodings is converted, and binary files are named") {
   CHECK(shown(std::string("a\0b\n", 4)) == "a b ");
   CHECK(shown(std::string(39, 'a') + "üb") == std::string(39, 'a') + "…");
 }
+
+TEST_CASE("a table reads the same whether or not its cells are in quotes") {
+  const std::vector<std::string> cells{"0",     "-0",
+                                       "12",    "007",
+                                       "-007",  "1234567890123456",
+                                       "1.5",   "-12.500",
+                                       "1.",    ".5",
+                                       "0.125", "1e5",
+                                       "1e",    "1.5E-3",
+                                       "1e999", "1e-999",
+                                       "+3",    " 4",
+                                       "5 ",    "NA",
+                                       "-",     "0.12345678901234567",
+                                       "cat",   "12abc",
+                                       "inf",   "0x1F",
+                                       "1.2.3", "2027-01-07",
+                                       "",      "123.456",
+                                       "1,5"};
+  const std::string separator = GENERATE(",", ";", "\t", " ");
+  const std::string line_end = GENERATE("\n", "\r\n", "\r");
+  const auto read = [&](const std::string& quote) {
+    const std::string header = "a" + separator + "b" + separator + "c" + line_end;
+    std::string text = "sep=" + separator + line_end + header;
+    const auto add_row = [&](const std::string& a, const std::string& b, const std::string& c) {
+      text += quote + a + quote + separator + quote + b + quote + separator + quote + c + quote + line_end;
+    };
+    for (std::size_t row = 0; row < sampled_lines; ++row) add_row("1", "2", "3");
+    for (const std::string& one : cells) {
+      for (const std::string& other : cells) {
+        if ((one + other).contains(separator) || (separator == " " && (one.empty() || other.empty())))
+          continue;
+        add_row(one, other, one);
+      }
+      text += line_end + header;
+    }
+    return parse_table(text, "'f'");
+  };
+  const auto describe = [](const Column& column) {
+    std::string text = fmt::format("{} {} {}", column.values, column.strings, column.string_ids);
+    for (const auto& [count, line, first] : column.kinds)
+      text += fmt::format(" {} {} {}", count, line, first);
+    return text;
+  };
+  const Table plain = read("");
+  const Table quoted = read("\"");
+  REQUIRE(plain.columns.size() == 3);
+  CHECK(plain.rows() > 500);
+  CHECK(plain.lines == quoted.lines);
+  for (std::size_t c = 0; c < 3; ++c) CHECK((describe(plain.columns[c]) == describe(quoted.columns[c])));
+}
