@@ -35,8 +35,8 @@ constexpr std::size_t tile_rows = lanes >= 16 ? 12 : 6;
 
 /// Columns of A, and rows of A, that are copied at a time. A panel of B then fits into the L1 cache, and all
 /// panels of A into the L2 cache.
-constexpr std::size_t block_depth = 128;
-constexpr std::size_t block_rows = 144;
+constexpr std::size_t block_depth = 192;
+constexpr std::size_t block_rows = 528;
 
 /// Returns a · b + c with one rounding.
 HWY_INLINE Vector fused(Vector a, Vector b, Vector c) {
@@ -114,6 +114,10 @@ HWY_INLINE void copy_panel(const float* from, const Axis& lines, std::size_t fir
   if (lines.starts == nullptr && lines.stride == 1) {
     for (std::size_t k = 0; k < depth; ++k) {
       const float* const row = from + first_line + elements.start(first + k);
+      if (count == Width) {
+        __builtin_memcpy(to + k * Width, row, Width * sizeof(float));
+        continue;
+      }
       for (std::size_t i = 0; i < Width; ++i) to[k * Width + i] = i < count ? row[i] : 0.0F;
     }
     return;
@@ -185,7 +189,6 @@ class Block {
     const std::size_t max_depth = std::min(a.columns.count, block_depth);
     a_panels_ =
         std::make_unique_for_overwrite<float[]>((std::min(a.rows.count, block_rows) + tile_rows) * max_depth);
-    b_panel_ = std::make_unique_for_overwrite<float[]>(tile_columns * max_depth);
   }
 
   void add(std::size_t first, std::size_t depth, bool clear) {
@@ -195,9 +198,14 @@ class Block {
     }
     for (std::size_t top = 0; top < a_.rows.count; top += block_rows) {
       const std::size_t height = std::min(block_rows, a_.rows.count - top);
-      for (std::size_t i = 0; i < height; i += tile_rows)
-        copy_panel<tile_rows>(a_.data, a_.rows, top + i, std::min(tile_rows, height - i), a_.columns, first,
-                              depth, a_panels_.get() + i * depth);
+      // A transposed A is copied a few of its stored rows at a time, so that each cache line is loaded once.
+      const std::size_t step = a_.rows.starts == nullptr && a_.rows.stride == 1 ? 8 : depth;
+      for (std::size_t k = 0; k < depth; k += step) {
+        for (std::size_t i = 0; i < height; i += tile_rows)
+          copy_panel<tile_rows>(a_.data, a_.rows, top + i, std::min(tile_rows, height - i), a_.columns,
+                                first + k, std::min(step, depth - k),
+                                a_panels_.get() + i * depth + k * tile_rows);
+      }
       for (std::size_t column = 0; column < b_.columns.count; column += tile_columns)
         add_columns(top, height, column, rows_of_b(column, first, depth, height), clear);
     }
@@ -211,8 +219,8 @@ class Block {
     const bool contiguous = b_.columns.starts == nullptr && b_.columns.stride == 1;
     if (contiguous && width == tile_columns && height <= 2 * tile_rows)
       return {b_.data + column, direct_starts_, depth};
-    copy_panel<tile_columns>(b_.data, b_.columns, column, width, b_.rows, first, depth, b_panel_.get());
-    return {b_panel_.get(), packed_starts_, depth};
+    copy_panel<tile_columns>(b_.data, b_.columns, column, width, b_.rows, first, depth, b_panel_);
+    return {b_panel_, packed_starts_, depth};
   }
 
   void add_columns(std::size_t top, std::size_t height, std::size_t column, const Rows& b, bool clear) {
@@ -232,7 +240,7 @@ class Block {
   float* c_;
   std::size_t stride_;
   std::unique_ptr<float[]> a_panels_;
-  std::unique_ptr<float[]> b_panel_;
+  alignas(64) float b_panel_[tile_columns * block_depth];  ///< unaligned vectors would span two cache lines
   std::size_t packed_starts_[block_depth];
   std::size_t direct_starts_[block_depth];
 };
