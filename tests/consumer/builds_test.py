@@ -202,7 +202,7 @@ def test_configure_keeps_the_default_architectures_that_nvcc_has(tmp_path):
 
     # If nvcc refuses the C++ compiler, it gets that of the distribution.
     (toolkit / "bin/nvcc").write_text(
-        '#!/bin/sh\ncase "$*" in *-ccbin=/usr/bin/g++*) ;; *-ptx*) exit 1; esac\n' f'exec "{nvcc}" "$@"\n'
+        f'#!/bin/sh\ncase "$*" in *-ccbin=/usr/bin/g++*) ;; *-ptx*) exit 1; esac\nexec "{nvcc}" "$@"\n'
     )
     assert "CUDA  yes" in configure_cuda(build)
     assert set(re.findall(r"-ccbin=(\S+)", commands_of(build, "tutti_program"))) == {"/usr/bin/g++"}
