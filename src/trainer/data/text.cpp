@@ -146,9 +146,9 @@ Text to_utf8(std::string content, const std::string& what) {
     text.encoding = "Windows-1252";
   }
   if (text.content.starts_with("\xef\xbb\xbf")) text.content.erase(0, 3);
-  const std::size_t zero = text.content.find('\0');
-  base::require(zero == std::string::npos, "{} line {}: found a NUL character; correct the line", what,
-                line_at(text.content, zero));
+  if (const std::size_t zero = text.content.find('\0'); zero != std::string::npos)
+    base::fail<InvalidArgument>("{} line {}: found a NUL character; correct the line", what,
+                                line_at(text.content, zero));
   return text;
 }
 
