@@ -157,6 +157,19 @@ bool Tensors::are_addressable_in(const Workspace& where) const {
       entries_, [&](const Entry& entry) { return entry.home == &where && !entry.has_callbacks(); });
 }
 
+std::optional<std::pair<const Tensors::Entry*, const Tensors::Entry*>> Tensors::find_overlap() const {
+  std::vector<const Entry*> sorted;
+  for (const Entry& entry : entries_) {
+    if (entry.tensor.count > 0 && !entry.has_callbacks()) sorted.push_back(&entry);
+  }
+  std::ranges::stable_sort(sorted, {}, [](const Entry* entry) { return address_of(*entry, 0); });
+  const auto first = std::ranges::adjacent_find(sorted, [](const Entry* one, const Entry* next) {
+    return std::less()(address_of(*next, 0), address_of(*one, one->tensor.count));
+  });
+  if (first == sorted.end()) return {};
+  return std::pair(first[0], first[1]);
+}
+
 /// Calls visit(entry, offset in the tensor, count) for each tensor that has elements in the range.
 template <class Visit>
 void Tensors::for_each_part(base::Range range, const Visit& visit) const {

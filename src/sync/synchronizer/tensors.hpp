@@ -4,7 +4,9 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "base/range.hpp"
@@ -63,6 +65,9 @@ class Tensors {
 
   /// Whether all tensors are in this workspace, and none is behind callbacks.
   bool are_addressable_in(const Workspace& where) const;
+
+  /// Returns two tensors that share memory, as tied weights do, if there are any.
+  std::optional<std::pair<const Entry*, const Entry*>> find_overlap() const;
 
   std::span<const Entry> entries() const { return entries_; }
 

@@ -164,6 +164,14 @@ DeltaExchange::DeltaExchange(Run& run, methods::LockstepPolicy& policy, Divergen
   if (!run.codec.empty()) codec_ = codecs::make_codec(run.codec);
   if (codec_) warn_of_momentum(run, *codec_);
   const std::size_t fragments = policy.schedule.fragments;
+  // If two tensors share memory, both must be read before either is written.
+  if (const auto tied = run.parameters.find_overlap()) {
+    uses_tiles_ = false;
+    base::require(fragments == 1,
+                  "the tensors '{}' and '{}' share memory, so an exchange in {} fragments would apply their "
+                  "update twice; pass tied weights only once, or use the method 'local' with fragments=1",
+                  tied->first->tensor.name, tied->second->tensor.name, fragments);
+  }
   if (policy.second_moment_interval > 0) moments_.emplace(run, fragments, policy.schedule.delay > 0);
   std::size_t largest = 0;
   for (std::size_t i = 0; i < fragments; ++i) {

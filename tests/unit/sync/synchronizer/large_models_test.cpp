@@ -479,3 +479,29 @@ TEST_CASE("an exchange in tiles has the bits of one that visits the whole model 
   };
   CHECK((train(false) == train(true)));
 }
+
+TEST_CASE("tensors that share memory train like separate ones, and are refused in several fragments") {
+  const auto train = [](const char* method, bool is_tied) {
+    constexpr std::size_t count = 20'000;
+    Floats result;
+    run_local(2, {}, [&](Communicator& world) {
+      Floats embedding = noise(count, 1);
+      Floats head = embedding;
+      Synchronizer sync(world,
+                        {{.name = "embedding", .values = embedding},
+                         {.name = "head", .values = is_tied ? embedding : head}},
+                        {.method = method});
+      while (const auto request = sync.next(14)) {
+        if (request->wants_gradient) continue;
+        const Floats step = noise(count, 8 * request->step + static_cast<std::uint64_t>(world.rank()));
+        for (Floats* const values : {&embedding, &head}) workspace::host().add(*values, step, 0.01F);
+      }
+      if (world.rank() == 0) result = embedding;
+    });
+    return result;
+  };
+  for (const char* const method : {"local:period=4", "local:period=4:delay=2", "diloco:period=4:fragments=1"})
+    CHECK((train(method, true) == train(method, false)));
+  CHECK_THROWS_WITH(train("local:period=4:fragments=2", true),
+                    ContainsSubstring("'embedding' and 'head' share memory"));
+}
