@@ -225,7 +225,9 @@ bool MessageChannel::drain(std::int64_t expected) {
   while (receive_some()) {
   }
   outgoing_.remove_if([](const auto& send) { return is_complete(*send); });
-  return received_count_ >= expected && outgoing_.empty();
+  const bool has_failed =
+      std::ranges::any_of(incoming_, [](const auto& entry) { return entry.second.has_failed; });
+  return (received_count_ >= expected || has_failed) && outgoing_.empty();
 }
 
 }  // namespace tutti::transport
