@@ -19,6 +19,10 @@ endif()
 set(CPACK_DEBIAN_FILE_NAME DEB-DEFAULT)
 set(CPACK_DEBIAN_PACKAGE_SECTION science)
 set(CPACK_DEBIAN_PACKAGE_SHLIBDEPS ON)  # derives Depends from the binaries
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")  # dpkg knows only the symbols of the distribution's own GCC
+  string(REGEX MATCH "^[0-9]+" gcc_release ${CMAKE_CXX_COMPILER_VERSION})
+  set(CPACK_DEBIAN_PACKAGE_DEPENDS "libstdc++6 (>= ${gcc_release})")
+endif()
 set(CPACK_DEBIAN_PACKAGE_RECOMMENDS "python3, python3-matplotlib")  # for `tutti report`
 if(TUTTI_MPI_FLAVOURS)
   list(JOIN TUTTI_MPI_FLAVOURS " | " launchers)

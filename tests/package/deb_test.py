@@ -35,7 +35,7 @@ def files(deb):
 
 def test_the_metadata(deb, files):
     control = (files / "DEBIAN/control").read_text()
-    assert_line(r"^Depends: .*libstdc\+\+6", control)
+    assert_line(r"^Depends: .*libstdc\+\+6 \(>= (1[6-9]|[2-9]\d)", control)
     assert_line(r"^Recommends: .*python3-matplotlib", control)
     assert not re.search(r"^Depends: .*(cuda|nccl|torch|tutti)", control, re.MULTILINE)
     assert "ldconfig" in (files / "DEBIAN/triggers").read_text()
