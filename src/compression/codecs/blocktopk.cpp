@@ -136,10 +136,9 @@ class BlockTopK final : public Codec {
   /// Selects the same values. A block without a threshold begins with that of the block before it.
   void select_many(std::span<const float> in, std::span<float> residual, float& threshold) {
     const std::size_t wanted = in_block(in.size());
-    latest_ =
-        loops::select_many(in, residual, wanted, threshold != 0 ? key_of(threshold) : latest_, entries_);
-    if (entries_.size() > wanted) keep_largest(entries_, wanted, residual);  // there are ties
-    threshold = base::float_of(latest_);
+    loops::select_many(in, residual, wanted, threshold != 0 ? key_of(threshold) : latest_, entries_);
+    latest_ = keep_largest(entries_, wanted, residual);  // there may be ties
+    threshold = entries_.size() == 0 ? 0.0F : base::float_of(latest_);
   }
 
   std::size_t write(std::span<float> residual, std::span<std::byte> out) {

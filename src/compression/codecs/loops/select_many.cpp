@@ -104,8 +104,8 @@ Probe find_threshold(std::span<const float> values, std::size_t want, Key guess)
 
 }  // namespace
 
-Key select_many_here(std::span<const float> in, std::span<float> values, std::size_t want, Key guess,
-                     SparseValues& entries) {
+void select_many_here(std::span<const float> in, std::span<float> values, std::size_t want, Key guess,
+                      SparseValues& entries) {
   const Ints d;
   const Floats floats;
   for (std::size_t i = 0; i < values.size(); ++i) values[i] = in[i] + values[i];
@@ -138,7 +138,6 @@ Key select_many_here(std::span<const float> in, std::span<float> values, std::si
   for (std::size_t j = 0; j < found; ++j) taken[j] = canonical(taken[j]);
   entries.index.resize(found);
   entries.value.resize(found);
-  return cut.key;
 }
 
 }  // namespace tutti::codecs::loops::HWY_NAMESPACE
@@ -151,9 +150,9 @@ namespace tutti::codecs::loops {
 
 HWY_EXPORT(select_many_here);
 
-Key select_many(std::span<const float> in, std::span<float> values, std::size_t want, Key guess,
-                SparseValues& entries) {
-  return HWY_DYNAMIC_DISPATCH(select_many_here)(in, values, want, guess, entries);
+void select_many(std::span<const float> in, std::span<float> values, std::size_t want, Key guess,
+                 SparseValues& entries) {
+  HWY_DYNAMIC_DISPATCH(select_many_here)(in, values, want, guess, entries);
 }
 
 }  // namespace tutti::codecs::loops
