@@ -155,7 +155,7 @@ def test_clang_tidy_checks_all_new_files_and_no_others():
         }
     )
     Path("more/uncommitted.cpp").write_text(redundant("uncommitted"))
-    found = re.findall(r"^inline bool (\w+)", lint("--new"), re.MULTILINE)
+    found = re.findall(r"^ *\d+ \| inline bool (\w+)", lint("--new"), re.MULTILINE)
     assert sorted(found) == ["not_built", "of_new", "of_old", "source", "uncommitted", "unused_namesake"]
 
 
