@@ -72,9 +72,18 @@ void stream_atomically(const std::string& path, const std::function<void(const B
   const auto note = [&error](bool ok) {
     if (!ok && error == 0) error = errno;
   };
+  constexpr off_t writeback_bytes = 8 << 20;
+  off_t written_back = 0;
+  off_t size = 0;
   try {
     contents([&](std::span<const std::byte> bytes) {
       if (error == 0) note(write_all(file, bytes));
+      size += static_cast<off_t>(bytes.size());
+      if (error != 0 || size - written_back < writeback_bytes) return;
+      // The disk then works while the rest is produced. This call does not wait, so fsync() reports any
+      // error.
+      sync_file_range(file, written_back, size - written_back, SYNC_FILE_RANGE_WRITE);
+      written_back = size;
     });
   } catch (...) {
     close(file);

@@ -1,5 +1,5 @@
 tutti_layer(synchronizer SOURCES
-  advice.cpp buffer_exchange.cpp catalog.cpp checkpoint_contents.cpp checkpointer.cpp checks.cpp drift.cpp driver.cpp gradient_buffers.cpp
+  advice.cpp buffer_exchange.cpp catalog.cpp checkpoint_contents.cpp checkpoint_tensors.cpp checkpointer.cpp checks.cpp drift.cpp driver.cpp gradient_buffers.cpp
   hand_over.cpp lent_arrays.cpp payload.cpp rate_scaling.cpp replay.cpp replica_map.cpp run.cpp saved_state.cpp same_data.cpp setting.cpp state_format.cpp stepper.cpp synchronizer.cpp tensors.cpp
   asynchronous/background.cpp asynchronous/quorum.cpp asynchronous/registry.cpp
   elastic/capacity.cpp elastic/elastic.cpp elastic/site.cpp elastic/state_transfer.cpp elastic/transfer_plan.cpp

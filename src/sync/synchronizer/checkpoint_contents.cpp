@@ -3,9 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <exception>
-#include <iterator>
-#include <sstream>
 #include <utility>
 #include <vector>
 
@@ -14,6 +11,7 @@
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
 #include "collectives/communicator/internal.hpp"
+#include "synchronizer/checkpoint_tensors.hpp"
 #include "synchronizer/checks.hpp"
 #include "synchronizer/hand_over.hpp"
 #include "synchronizer/saved_state.hpp"
@@ -25,143 +23,6 @@ namespace {
 constexpr std::string_view sync_prefix = "sync/";
 constexpr std::string_view program_prefix = "program/";
 constexpr base::StoredFormat checkpoint_format{"checkpoint", 2};
-
-// ---- Tensors
-
-/// A tensor of the program, and the name of its entry in a checkpoint.
-struct NamedTensor {
-  std::string name;
-  const Tensors& group;
-  const Tensors::Entry& entry;
-
-  /// Returns the values as `type`. With `may_borrow`, the result refers to the tensor's own memory if
-  /// possible.
-  State::Array read(DType type, bool may_borrow) const {
-    const Synchronizer::Values& values = entry.tensor.values;
-    if (may_borrow && !entry.has_callbacks() && !entry.home->stream() && values.type == type)
-      return {type, {values.count}, {std::shared_ptr<void>(), values.data}};
-    const TensorValues copy{&group, entry.range(), type};
-    copy.read();
-    return {type, {entry.tensor.count}, copy.values};
-  }
-};
-
-std::vector<NamedTensor> tensors_of(const Run& run) {
-  std::vector<NamedTensor> all;
-  for (const Tensors::Entry& entry : run.parameters.entries())
-    all.push_back({"model/" + entry.tensor.name, run.parameters, entry});
-  // The names of the other tensors need not be unique.
-  for (const auto& [prefix, group] :
-       {std::pair("buffer", &run.buffers), std::pair("optimizer", &run.optimizer)}) {
-    for (std::size_t i = 0; i < group->entries().size(); ++i)
-      all.push_back({fmt::format("{}/{}", prefix, i), *group, group->entries()[i]});
-  }
-  return all;
-}
-
-/// Returns a hash of each tensor, in the order of tensors_of().
-std::vector<std::uint64_t> hashes_of(const Run& run) {
-  std::vector<std::uint64_t> all;
-  for (const Tensors* const group : {&run.parameters, &run.buffers, &run.optimizer})
-    std::ranges::copy(group->hashes(), std::back_inserter(all));
-  return all;
-}
-
-/// Returns a line for each tensor. A checkpoint can be resumed only if all lines are equal.
-std::string describe_tensors(const Run& run) {
-  std::string text;
-  for (const NamedTensor& each : tensors_of(run)) {
-    const Synchronizer::Tensor& tensor = each.entry.tensor;
-    const bool is_parameter = tensor.role == Synchronizer::Role::parameter;
-    text += fmt::format("a {} {}of {} elements\n", stored_role(tensor.role).name,
-                        is_parameter ? fmt::format("'{}' ", tensor.name) : "", tensor.count);
-  }
-  return text;
-}
-
-void require_same_tensors(const State& found, const Run& run) {
-  std::istringstream saved(found.text("tensors"));
-  std::istringstream own(describe_tensors(run));
-  const auto next_line = [](std::istringstream& lines) {
-    std::string line;
-    return std::getline(lines, line) ? line : "no further tensor";
-  };
-  while (saved || own) {
-    const std::string theirs = next_line(saved);
-    const std::string ours = next_line(own);
-    base::require(theirs == ours,
-                  "{} belongs to another model: it has {} where this Synchronizer has {}; pass the same "
-                  "tensors, or choose another directory",
-                  found.origin(), theirs, ours);
-  }
-}
-
-const State::Array& array_in(const State& found, const NamedTensor& tensor) {
-  const auto entry = found.entries().find(tensor.name);
-  const auto* const array =
-      entry != found.entries().end() ? std::get_if<State::Array>(&entry->second) : nullptr;
-  base::require(array != nullptr && array->count() == tensor.entry.tensor.count &&
-                    (array->type == DType::f32 || is_half(array->type)),
-                "the checkpoint has no array '{}' of {} floating-point values", tensor.name,
-                tensor.entry.tensor.count);
-  return *array;
-}
-
-/// Returns the parameters in a checkpoint as one array.
-std::vector<float> flat_parameters_in(const State& found, const Run& run) {
-  std::vector<float> values(run.parameters.size());
-  for (const NamedTensor& each : tensors_of(run)) {
-    if (&each.group != &run.parameters) break;
-    const State::Array& array = array_in(found, each);
-    float* const to = values.data() + each.entry.first;
-    if (array.type == DType::f32)
-      std::ranges::copy(found.array<float>(each.name), to);
-    else
-      workspace::host().convert({to}, {array.data.get(), array.type}, array.count());
-  }
-  return values;
-}
-
-/// Writes the tensors of a checkpoint to the program, after checking that none is missing.
-void load_tensors(const State& found, const Run& run) {
-  const std::vector<NamedTensor> tensors = tensors_of(run);
-  std::vector<const State::Array*> arrays;
-  for (const NamedTensor& each : tensors) arrays.push_back(&array_in(found, each));
-  for (std::size_t i = 0; i < tensors.size(); ++i)
-    tensors[i].group.write_as(tensors[i].entry.range(), {arrays[i]->data.get(), arrays[i]->type},
-                              workspace::host());
-}
-
-/// Returns the tensors that all ranks share, on rank 0 only. Adds the tensors of this rank that differ from
-/// the shared ones to `own`. Collective.
-State collect_tensors(const CheckpointJob& job, State& own) {
-  const std::vector<NamedTensor> tensors = tensors_of(job.run);
-  const bool is_writer = job.ranks.rank() == 0;
-  const std::vector<std::uint64_t> own_hashes = hashes_of(job.run);
-  if (!job.run.elastic) job.sync.use_averaged_model();
-  std::vector<std::uint64_t> common_hashes = is_writer && !job.run.elastic ? hashes_of(job.run) : own_hashes;
-  job.ranks.broadcast(common_hashes, 0, {.name = "hashes of tensors"});
-  State common;
-  // Rethrown on all ranks below, after they have switched back to their own replicas.
-  std::exception_ptr read_error;
-  try {
-    for (std::size_t i = 0; is_writer && i < tensors.size(); ++i)
-      common.set(tensors[i].name,
-                 tensors[i].read(tensors[i].entry.type(), common_hashes[i] == own_hashes[i]));
-  } catch (const std::exception&) {
-    read_error = std::current_exception();
-  }
-  if (!job.run.elastic) job.sync.use_own_model();
-  collectives::agreed(job.ranks, [&] {
-    if (read_error) std::rethrow_exception(read_error);
-    for (std::size_t i = 0; i < tensors.size(); ++i) {
-      if (own_hashes[i] != common_hashes[i]) own.set(tensors[i].name, tensors[i].read(DType::f32, true));
-    }
-  });
-  return common;
-}
-
-// ---- Other jobs
 
 /// Returns the program state of each rank of this job. A rank that the saved job lacked gets that of rank 0.
 State program_states_for(const CheckpointJob& job, const State& checkpoint) {
@@ -283,12 +144,12 @@ RestoredCheckpoint restore_checkpoint(const CheckpointJob& job, State checkpoint
     require_same_tensors(checkpoint, job.run);
     remark = adapt_to_job(checkpoint, job);
   });
-  State common = collectives::broadcast_state(job.ranks, checkpoint.common(), source);
+  State common = collectives::broadcast_state(job.ranks, without_tensors(checkpoint.common()), source);
   const State own = checkpoints::receive_state(job.ranks, checkpoint, source);
   State sync = common.part(sync_prefix);
   sync.add(State::prefix_of(job.ranks.rank()), own.part(sync_prefix));
   common.add("", own);
-  collectives::agreed(job.ranks, [&] { load_tensors(common, job.run); });
+  load_tensors(job, checkpoint, source, own);
   job.sync.restore(sync);
   // Return a copy, since the entries would otherwise keep the whole file in memory.
   return {State::decode(common.part(program_prefix).encode(), "the program state of the checkpoint"), remark};

@@ -1,6 +1,7 @@
 // Tests checkpoint() and resume(). tests/c_api/trainer_test.py kills processes and fills their disk.
 #include <filesystem>
 #include <map>
+#include <numeric>
 
 #include "base/file.hpp"
 #include "support/folder.hpp"
@@ -361,6 +362,67 @@ TEST_CASE("a checkpoint before a member has joined does not block the later ones
       trainer.sync.leave();
     });
   }
+}
+
+TEST_CASE("resume() restores large tensors of mixed types, and reports a callback that fails on one rank") {
+  const Folder folder;
+  const bool fails = GENERATE(false, true);
+  run_local(3, local_options(), [&](Communicator& world) {
+    // The half tensors have odd lengths, and the first wide one is longer than a chunk of the broadcast.
+    std::vector<bfloat16> odd(3);
+    Values wide(1'100'001);
+    std::vector<bfloat16> half(700'001);
+    Values own(5);
+    Values hidden(7);
+    bool may_write = true;
+    SyncOptions options{.method = "bsp"};
+    options.hooks.read = [&](std::size_t, std::size_t offset, std::span<float> to) {
+      std::ranges::copy(std::span(hidden).subspan(offset, to.size()), to.begin());
+    };
+    options.hooks.write = [&](std::size_t, std::size_t offset, std::span<const float> from) {
+      if (!may_write) throw InvalidArgument("the tensor is locked");
+      std::ranges::copy(from, std::span(hidden).subspan(offset).begin());
+    };
+    const std::vector<Synchronizer::Tensor> tensors{
+        {.name = "odd", .values = odd},
+        {.name = "hidden", .count = hidden.size()},
+        {.name = "wide", .values = wide},
+        {.name = "half", .values = half},
+        {.name = "own", .values = own, .role = Synchronizer::Role::momentum}};
+    const auto fill = [&](float first) {
+      for (Values* const values : {&wide, &hidden}) std::iota(values->begin(), values->end(), first);
+      for (auto* const values : {&odd, &half}) {
+        for (std::size_t i = 0; i < values->size(); ++i)
+          (*values)[i].bits = static_cast<std::uint16_t>(i % 9973 + static_cast<std::size_t>(first));
+      }
+      std::ranges::fill(own, first + static_cast<float>(world.rank()));
+    };
+    const auto contents = [&] {
+      std::string bytes;
+      for (const auto part :
+           {std::as_bytes(std::span(odd)), std::as_bytes(std::span(wide)), std::as_bytes(std::span(half)),
+            std::as_bytes(std::span(own)), std::as_bytes(std::span(hidden))})
+        bytes.append(reinterpret_cast<const char*>(part.data()), part.size());
+      return bytes;
+    };
+    fill(1000);
+    Synchronizer first(world, tensors, options);
+    fill(1000);
+    first.checkpoint(folder.path());
+    const std::string saved = contents();
+    first.finish();
+
+    fill(2000);
+    Synchronizer second(world, tensors, options);
+    may_write = !fails || world.rank() != 1;
+    if (fails) {
+      CHECK_THROWS_WITH(second.resume(folder.path()), ContainsSubstring("the tensor is locked"));
+      return;
+    }
+    second.resume(folder.path());
+    CHECK((contents() == saved));
+    second.finish();
+  });
 }
 
 }  // namespace tutti::toy
