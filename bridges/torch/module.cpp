@@ -15,6 +15,7 @@
 
 #include "interrupts.hpp"
 #include "job.hpp"
+#include "small_tensors.hpp"
 #include "store.hpp"
 #include "synchronizer.hpp"
 #include "tutti/advice.hpp"
@@ -404,6 +405,7 @@ PYBIND11_MODULE(engine, module) {
   define_job(module);
   define_membership(module);
   define_synchronizer(module);
+  module.def("concatenate_as_float", &tutti::pytorch::concatenate_as_float);
   module.def("hash_of", hash_of, Unlocked());
   module.def("accept_sigterm_only_from_parent", accept_sigterm_only_from_parent);
   module.def("watch_interrupts", &tutti::pytorch::watch_interrupts);

@@ -7,6 +7,7 @@
 
 #include "checks.hpp"
 #include "collectives.hpp"
+#include "small_tensors.hpp"
 
 namespace tutti::pytorch {
 namespace {
@@ -195,10 +196,14 @@ void ModelSynchronizer::write_gradients(const std::vector<std::size_t>& tensors,
   const at::NoGradGuard no_grad;
   call([&](Synchronizer& synchronizer) {
     for (std::size_t i = 0; i < tensors.size(); ++i) {
-      if (gradients[i])
-        gradient_like(synchronizer, tensors[i], *gradients[i]).copy_(*gradients[i]);
+      const std::span<float> to = synchronizer.gradient(tensors[i]);
+      if (!gradients[i])
+        view_of(to).zero_();
+      else if (const auto from = values_if_small(*gradients[i]);
+               from && !stream_ && from->size() == to.size())
+        std::ranges::copy(*from, to.begin());
       else
-        view_of(synchronizer.gradient(tensors[i])).zero_();
+        gradient_like(synchronizer, tensors[i], *gradients[i]).copy_(gradients[i]->to_dense());
       synchronizer.ready(tensors[i]);
     }
   });
@@ -209,8 +214,15 @@ void ModelSynchronizer::read_gradients(const std::vector<std::size_t>& tensors,
   require_length("synchronize", gradients.size(), tensors.size(), "gradients, one for each parameter");
   const at::NoGradGuard no_grad;
   call([&](Synchronizer& synchronizer) {
-    for (std::size_t i = 0; i < tensors.size(); ++i)
-      gradients[i].copy_(gradient_like(synchronizer, tensors[i], gradients[i]));
+    for (std::size_t i = 0; i < tensors.size(); ++i) {
+      const std::span<const float> from = synchronizer.gradient(tensors[i]);
+      if (const auto to = values_if_small(gradients[i]); to && !stream_ && to->size() == from.size()) {
+        gradients[i].unsafeGetTensorImpl()->bump_version();
+        std::ranges::copy(from, to->begin());
+      } else {
+        gradients[i].copy_(gradient_like(synchronizer, tensors[i], gradients[i]));
+      }
+    }
   });
 }
 

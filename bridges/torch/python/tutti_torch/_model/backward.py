@@ -4,7 +4,6 @@ One class serves plain modules and modules in DistributedDataParallel. They diff
 marks the passes that merely accumulate gradients.
 """
 
-import collections
 import contextlib
 import functools
 import weakref
@@ -40,22 +39,22 @@ class _Pass:
     Attributes:
         is_in_graph: For each parameter, whether it is in the graph. Empty if no gradient can be sent early.
         additions: For each parameter, how often the pass has added to its gradient.
+        expected: How often it will do so. Empty if that cannot be predicted.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, parameter_count: int) -> None:
         self.is_in_graph: list[bool] = []
-        self.additions: collections.Counter[int] = collections.Counter()
-        self._expected: list[int] = []
+        self.additions = [0] * parameter_count
+        self.expected: list[int] = []
 
     def expect(self, is_in_graph: list[bool], additions: list[int]) -> None:
-        """`additions` is empty if they cannot be predicted."""
         self.is_in_graph = is_in_graph
-        self._expected = additions
+        self.expected = additions
 
     def count_addition(self, number: int) -> bool:
         """Returns whether the gradient of the parameter is known to be complete."""
         self.additions[number] += 1
-        return bool(self._expected) and self.additions[number] >= self._expected[number]
+        return bool(self.expected) and self.additions[number] >= self.expected[number]
 
 
 class BackwardWatch:
@@ -87,6 +86,8 @@ class BackwardWatch:
         self._accumulators = [get_gradient_edge(each).node for each in parameters]
         self._additions_seen: dict[tuple[int, bool], int] = {}
         self._has_nested_passes = False
+        # The graph and the additions of the last pass, if the same pass would now be as expected.
+        self._usual: tuple[list[bool], list[int]] | None = None
         self._is_on_cuda = any(each.is_cuda for each in parameters)
         # Only the callback at the end of a pass keeps it alive, so a pass that fails leaves nothing behind.
         self._running: weakref.ref[_Pass] | None = None
@@ -110,7 +111,7 @@ class BackwardWatch:
             self._hooks.write_gradient(number)
 
     def _begin(self) -> _Pass:
-        current = _Pass()
+        current = _Pass(len(self._accumulators))
         synchronizes = self._synchronizes()
         self._running = weakref.ref(current)
         _torch_private.call_after_outermost_backward(functools.partial(self._end, current, synchronizes))
@@ -125,6 +126,8 @@ class BackwardWatch:
         return current
 
     def _expected_additions(self, is_in_graph: list[bool]) -> list[int]:
+        if self._usual and self._usual[0] == is_in_graph:
+            return self._usual[1]
         keys = list(enumerate(is_in_graph))
         trusts_graph = self._is_on_cuda and self._additions_seen and not self._has_nested_passes
         if not trusts_graph and not all(key in self._additions_seen for key in keys):
@@ -135,13 +138,20 @@ class BackwardWatch:
 
     def _end(self, current: _Pass, synchronizes: bool) -> None:
         self._running = None
+        if current.is_in_graph and self._usual != (current.is_in_graph, current.additions):
+            self._learn_from(current)
+        if synchronizes:
+            self._hooks.end_backward()
+
+    def _learn_from(self, current: _Pass) -> None:
         for number, is_in_graph in enumerate(current.is_in_graph):
             count = max(current.additions[number], self._additions_seen.get((number, is_in_graph), 0))
             self._has_nested_passes |= count > is_in_graph
             if count > 0 or not is_in_graph:
                 self._additions_seen[number, is_in_graph] = count
-        if synchronizes:
-            self._hooks.end_backward()
+        self._usual = None
+        if self._expected_additions(current.is_in_graph) == current.additions:
+            self._usual = current.is_in_graph, current.additions
 
 
 class NoSync:

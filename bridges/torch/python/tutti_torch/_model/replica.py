@@ -487,14 +487,12 @@ class Replica:
 
         The host does not wait.
         """
-        addresses = [local(each).data_ptr() for each in self.parameters]
+        shards = map(local, self.parameters) if self.parallelism.meshes else self.parameters
+        addresses = [each.data_ptr() for each in shards]
         if addresses != self._sampled_addresses:
             self._sampled_addresses = addresses
             self._sampled_views = [sample_of(each, 16) for each in self.parameters]
-        views = self._sampled_views
-        return torch.cat(
-            [each if each.device == views[0].device else each.to(views[0].device) for each in views]
-        ).float()
+        return engine.concatenate_as_float(self._sampled_views)
 
     def rounding(self) -> float:
         """Returns the relative error of weights that a program has moved and put back by arithmetic."""

@@ -107,6 +107,9 @@ class Gradients:
         self._run = run
         self._checks = checks
         self._parameters = run.replica.parameters
+        self._sizes = [each.numel() for each in self._parameters]
+        # Most models are whole on each rank, and then need no Python code for the layout of each gradient.
+        self._is_split = bool(run.parallelism.meshes) or run.parallelism.has_sharers()
         self._setting_count = len(_settings_of(run.replica))
         self._sent_settings: list[float] = []  # the settings that went with this rank's last gradient
         self._totals: _Totals | None = None  # of the last averaged gradient
@@ -190,9 +193,15 @@ class Gradients:
         return parallelism.own_rows(parameter, values)
 
     def _write(self, numbers: list[int], is_zero: bool = False) -> None:
-        rows = [None if is_zero else self._own_rows_of_gradient(self._parameters[each]) for each in numbers]
+        rows: list[torch.Tensor | None]
+        if is_zero:
+            rows = [None] * len(numbers)
+        elif self._is_split:
+            rows = [self._own_rows_of_gradient(self._parameters[each]) for each in numbers]
+        else:
+            rows = [self._parameters[each].grad for each in numbers]
         if self._scale is not None:
-            rows = [None if each is None else each / self._scale.to(each.device) for each in rows]
+            rows = [None if each is None else each.to_dense() / self._scale.to(each.device) for each in rows]
         self.is_in_transit = self._run.membership is not None
         self._run.timed(self._run.engine.write_gradients, numbers, rows)
 
@@ -225,7 +234,7 @@ class Gradients:
         self._write_totals([expected or has for expected, has in zip(is_expected, has_gradient)])
         self._incomplete = {number for number, expected in enumerate(is_expected) if expected}
         self._batch = [number for number, expected in enumerate(is_expected) if not expected][::-1]
-        self._batch_size = sum(self._parameters[number].numel() for number in self._batch)
+        self._batch_size = sum(self._sizes[number] for number in self._batch)
 
     def write_early(self, number: int) -> None:
         assert self._incomplete is not None
@@ -238,7 +247,7 @@ class Gradients:
             )
         self._incomplete.remove(number)
         self._batch.append(number)
-        self._batch_size += self._parameters[number].numel()
+        self._batch_size += self._sizes[number]
         # The end of a batch depends on this rank's unused parameters, but the launches of NCCL must not.
         if self._batch_size >= _BATCH_VALUES or self._run.replica.gpu:
             self._write(self._batch)
@@ -293,21 +302,26 @@ class Gradients:
         totals = self._totals
         assert totals is not None
         gradients: dict[int, torch.Tensor] = {}
-        for number, parameter in enumerate(self._parameters):
-            if totals.has_gradient[number] > 0.5:
-                if parameter.grad is None or parameter.grad.is_sparse or _is_partial(parameter):
-                    parameter.grad = torch.empty_like(parameter, dtype=gradient_dtype(parameter))
-                gradients[number] = parameter.grad
+        for number, (parameter, is_used) in enumerate(zip(self._parameters, totals.has_gradient)):
+            if is_used > 0.5:
+                gradient = parameter.grad
+                if gradient is None or gradient.is_sparse or (self._is_split and _is_partial(parameter)):
+                    gradient = parameter.grad = torch.empty_like(parameter, dtype=gradient_dtype(parameter))
+                gradients[number] = gradient
             else:
                 parameter.grad = None
-        rows = [
-            run.parallelism.own_rows(self._parameters[number], each) for number, each in gradients.items()
-        ]
+        rows = list(gradients.values())
+        if self._is_split:
+            rows = [run.parallelism.own_rows(self._parameters[each], gradients[each]) for each in gradients]
         run.timed(run.engine.read_gradients, list(gradients), rows)
-        for number, gradient in gradients.items():
+        scale = self._scale if is_scaled else None
+        has_sparse = any(isinstance(each, torch.optim.SparseAdam) for each in run.replica.optimizers)
+        for number, gradient in (
+            gradients.items() if scale is not None or self._is_split or has_sparse else ()
+        ):
             parameter = self._parameters[number]
-            if is_scaled and self._scale is not None:
-                local(gradient).mul_(self._scale.to(gradient.device))
+            if scale is not None:
+                local(gradient).mul_(scale.to(gradient.device))
             if sharers := run.parallelism.sharers(parameter):
                 run.timed(sharers.all_gather, local(gradient))
             if isinstance(run.replica.optimizer_of[parameter], torch.optim.SparseAdam):
