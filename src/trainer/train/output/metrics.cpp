@@ -51,20 +51,30 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
   if (test_ && !lacks_model) return *test_;
   const StepContext& context = setup_.context();
   if (averages) stepper.use_averaged_model();
-  SampleTotals part;
+  const auto on_all_ranks = [&](const auto& evaluate) {
+    context.compute_lock->acquire();
+    const SampleTotals part = evaluate();
+    context.compute_lock->release();
+    return sum_over(context.world, part);
+  };
+  Test result;
   try {
     if (lacks_model) averaged_model_ = context.replica.read_parameters();
-    context.compute_lock->acquire();
-    part = context.replica.test();
-    context.compute_lock->release();
+    const SampleTotals all = on_all_ranks([&] { return context.replica.test(); });
+    const auto samples = static_cast<double>(context.replica.data().test.samples());
+    result = {.loss = all.loss / samples, .accuracy = all.correct / samples};
+    // The model may overfit, or the last step may have ruined it, which no training loss has shown yet.
+    if (result.loss > baseline().loss) {
+      const std::size_t count = std::min<std::size_t>(256, context.replica.data().train.samples());
+      const SampleTotals known = on_all_ranks([&] { return context.replica.test_on_training_set(count); });
+      result.training_loss = known.loss / static_cast<double>(count);
+    }
   } catch (...) {
     if (averages) stepper.use_own_model();  // for the checkpoint after the failure
     throw;
   }
   if (averages) stepper.use_own_model();
-  const SampleTotals all = sum_over(context.world, part);
-  const auto samples = static_cast<double>(context.replica.data().test.samples());
-  return test_.emplace(Test{.loss = all.loss / samples, .accuracy = all.correct / samples});
+  return test_.emplace(result);
 }
 
 ModelQuality Metrics::quality(TrainingStepper& stepper, bool keeps_model) {
@@ -72,7 +82,7 @@ ModelQuality Metrics::quality(TrainingStepper& stepper, bool keeps_model) {
   const Baseline& guess = baseline();
   // Both errors are relative to those of a constant prediction. A classifier is tested by its error rate,
   // since a few confident mistakes can dominate its loss.
-  const double training_error = recent_loss_.value_or(guess.loss) / guess.loss;
+  const double training_error = tested.training_loss.value_or(recent_loss_.value_or(guess.loss)) / guess.loss;
   const double test_error =
       setup_.replica().classification() ? (1 - tested.accuracy) / guess.error : tested.loss / guess.loss;
   constexpr double fitted = 0.5;

@@ -19,6 +19,8 @@ class Metrics {
   struct Test {
     double loss = 0;  ///< mean over the test set
     double accuracy = 0;
+    /// The loss on some training samples. It is only measured if the test loss is above that of guessing.
+    std::optional<double> training_loss = {};
   };
 
   /// Sums over the steps since the last end of an epoch.

@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <numeric>
 #include <thread>
 #include <utility>
 
@@ -313,14 +312,15 @@ const std::vector<float>& Replica::read_parameters() {
   return model_.parameters;
 }
 
-SampleTotals Replica::test() {
+SampleTotals Replica::evaluate(const data::Dataset& set, std::size_t count) {
   SampleTotals sums;
   for (const auto& [first, last] :
-       test_batches(data_.split.test.samples(), reader_, readers_,
+       test_batches(count, reader_, readers_,
                     std::max<std::size_t>(1, executor_->max_samples() / readers_together_))) {
     std::vector<std::uint32_t> samples(last - first);
-    std::iota(samples.begin(), samples.end(), static_cast<std::uint32_t>(first));
-    gather(data_.split.test, samples);
+    for (std::size_t i = first; i < last; ++i)
+      samples[i - first] = static_cast<std::uint32_t>(i * set.samples() / count);
+    gather(set, samples);
     const model::BatchResult result = executor_->evaluate(gathered_batch());
     sums += {result.loss, result.correct, static_cast<double>(samples.size())};
   }

@@ -146,9 +146,14 @@ class Replica {
   SampleTotals gradient(std::size_t batch_number, std::span<float> out);
 
   /// Tests the model on this rank's part of the test set.
-  SampleTotals test();
+  SampleTotals test() { return evaluate(data_.split.test, data_.split.test.samples()); }
+
+  /// The same for `count` samples that are spread over the training set, which has at least so many.
+  SampleTotals test_on_training_set(std::size_t count) { return evaluate(data_.split.train, count); }
 
  private:
+  SampleTotals evaluate(const data::Dataset& set, std::size_t count);
+
   friend void join_feed(Communicator& world, Replica& replica, std::size_t step);
 
   std::size_t batch_capacity() const;
