@@ -679,9 +679,9 @@ def test_a_waiting_rank_speaks_for_itself_if_rank_0_freezes():
         second.wait_for("has accepted this rank and then stopped answering", 200)
 
 
-def packets_for_a_start(count):
+def packets_for_a_start(count, **variables):
     with Hosts(count) as hosts:
-        for rank in hosts.start_ranks(TUTTI, "info"):
+        for rank in hosts.start_ranks(TUTTI, "info", **variables):
             assert rank.status(300) == 0, rank.output
         return sum(hosts.tcp_counter(host, "TCPOrigDataSent") for host in hosts.numbers)
 
@@ -691,7 +691,10 @@ def packets_for_a_start(count):
 def test_the_packets_of_a_start_grow_slowly():
     half, full = packets_for_a_start(64), packets_for_a_start(128)
     print(f"TCP data packets: {half} for 64 hosts, {full} for 128")
-    assert full <= 30_000 and full <= 2.5 * half
+    assert full <= 2.5 * half
+    # The default secret adds a handshake to each connection.
+    without_secret = packets_for_a_start(128, TUTTI_SECRET_FILE="off")
+    assert without_secret <= 30_000 and full <= 1.3 * without_secret
 
 
 @pytest.mark.root
