@@ -13,6 +13,7 @@
 #include "base/error.hpp"
 #include "collectives/communicator/broadcast_state.hpp"
 #include "collectives/communicator/common_errors.hpp"
+#include "synchronizer/checks.hpp"
 
 namespace tutti::synchronizer {
 namespace {
