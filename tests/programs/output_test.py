@@ -164,12 +164,12 @@ def test_a_model_whose_loss_explodes_has_diverged_although_it_still_classifies()
     assert "the model has diverged" in output and accuracy_in(output) > 90 and step("run") == 50
 
 
-@pytest.mark.parametrize("steps", [1, 2, 3])
-def test_a_model_that_the_last_steps_have_ruined_has_diverged(steps):
+@pytest.mark.parametrize("steps, rate", [(1, 4), (1, 3000), (2, 3000), (3, 3000)])
+def test_a_model_that_the_last_steps_have_ruined_has_diverged(steps, rate):
     """The training loss of a step is that of the model before it."""
     train("--steps", 200, "--output-dir", "run")
     output = train(
-        "--resume", "run", "--steps", 200 + steps, "--lr", 3000, "--lr-schedule", "constant", status=FAILED
+        "--resume", "run", "--steps", 200 + steps, "--lr", rate, "--lr-schedule", "constant", status=FAILED
     )
     assert "the model has diverged" in output and step("run") == 200
 

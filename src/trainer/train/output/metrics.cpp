@@ -9,6 +9,12 @@
 #include "train/layouts/placement.hpp"
 
 namespace tutti::train {
+namespace {
+
+/// A model fits some samples if its loss is below this fraction of the loss of guessing.
+constexpr double fitted = 0.5;
+
+}  // namespace
 
 const Baseline& Metrics::baseline() {
   if (!baseline_) baseline_ = baseline_of(setup_.replica().data().train, setup_.options().loss == "squared");
@@ -64,7 +70,7 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
     const auto samples = static_cast<double>(context.replica.data().test.samples());
     result = {.loss = all.loss / samples, .accuracy = all.correct / samples};
     // The model may overfit, or the last step may have ruined it, which no training loss has shown yet.
-    if (result.loss > baseline().loss) {
+    if (result.loss > fitted * baseline().loss) {
       const std::size_t count = std::min<std::size_t>(256, context.replica.data().train.samples());
       const SampleTotals known = on_all_ranks([&] { return context.replica.test_on_training_set(count); });
       result.training_loss = known.loss / static_cast<double>(count);
@@ -85,7 +91,6 @@ ModelQuality Metrics::quality(TrainingStepper& stepper, bool keeps_model) {
   const double training_error = tested.training_loss.value_or(recent_loss_.value_or(guess.loss)) / guess.loss;
   const double test_error =
       setup_.replica().classification() ? (1 - tested.accuracy) / guess.error : tested.loss / guess.loss;
-  constexpr double fitted = 0.5;
   constexpr double accurate = 0.25;
   constexpr double exploded = 100;
   return {tested.loss, training_error < fitted || (test_error < accurate && training_error < exploded)};

@@ -19,7 +19,7 @@ class Metrics {
   struct Test {
     double loss = 0;  ///< mean over the test set
     double accuracy = 0;
-    /// The loss on some training samples. It is only measured if the test loss is above that of guessing.
+    /// The loss on some training samples. It is only measured if the model does not fit the test set.
     std::optional<double> training_loss = {};
   };
 
