@@ -1,6 +1,7 @@
 """The exchange of gradients in backward, with and without DDP. random_loops_test.py compares its results."""
 
 import contextlib
+import copy
 import ctypes
 import gc
 import itertools
@@ -360,3 +361,34 @@ def test_auto_waits_for_a_slow_rank_and_says_once_what_a_pace_would_save(tmp_pat
 
     run_ranks(2, body, join=join_with_log)
     assert reports() == 1
+
+
+def train_inside_transforms(method):
+    inputs = torch.randn(12, 4, 2, generator=torch.Generator().manual_seed(distributed.get_rank()))
+
+    def train_on(batches, method, saved=None):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(2, 8), nn.Tanh(), nn.Linear(8, 1))
+        optimizer = sgd(model)
+        with synchronize(model, optimizer, method, steps=len(inputs)) as sync:
+            if saved:
+                for part, state in zip((model, optimizer, sync), saved):
+                    part.load_state_dict(state)
+            for x in batches:
+                optimizer.zero_grad()
+                is_first = sync.step == 0 and not saved
+                output = model(x) if is_first else torch.func.vmap(torch.func.jacrev(model))(x)
+                (output - 1).square().mean().backward()
+                optimizer.step()
+            return copy.deepcopy([part.state_dict() for part in (model, optimizer, sync)])
+
+    straight = train_on(inputs, method)
+    resumed = train_on(inputs[6:], method, train_on(inputs[:6], method))
+    assert all(each.isfinite().all() for each in resumed[0].values())
+    if method != "auto":  # whose plans depend on time
+        torch.testing.assert_close(resumed[0], straight[0], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("method", ["local:period=2", "auto"])
+def test_a_forward_pass_inside_torch_func_trains_and_resumes(method):
+    run_ranks(2, lambda _: train_inside_transforms(method))

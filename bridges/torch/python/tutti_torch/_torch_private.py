@@ -5,6 +5,7 @@ MissingPrivateName. Do not give a lookup a default value: a renamed attribute wo
 silently. The only exceptions are marks that most objects lack anyway.
 """
 
+import contextlib
 import dataclasses
 import importlib
 import sys
@@ -118,6 +119,11 @@ def call_after_outermost_backward(callback: Callable[[], object]) -> None:
         handle = enclosing_node.register_hook(after_node)
 
     call_after_backward(after_pass)
+
+
+def outside_transforms() -> contextlib.AbstractContextManager[None]:
+    """Hides tutti's own work on tensors from the running transforms of torch.func, such as jacrev()."""
+    return _imported(_SYNCHRONIZE, "torch._C", "_DisableFuncTorch")()
 
 
 def will_backward_execute(nodes: Iterable[object]) -> list[bool]:

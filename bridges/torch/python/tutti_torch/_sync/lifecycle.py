@@ -13,6 +13,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from .. import _torch_private
 from .averaged_model import AveragedModel
 from .checks import Checks
 from .loads import LoadWatch
@@ -29,8 +30,9 @@ _lifecycles: "weakref.WeakKeyDictionary[nn.Module, weakref.WeakSet[Lifecycle]]" 
 
 @torch.compiler.disable
 def _forward_hook(module: nn.Module, inputs: object) -> None:
-    for lifecycle in list(_lifecycles.get(module, ())):
-        lifecycle.before_forward()
+    with _torch_private.outside_transforms():
+        for lifecycle in list(_lifecycles.get(module, ())):
+            lifecycle.before_forward()
 
 
 def _forward_hook_unless_compiled(module: nn.Module, inputs: object) -> None:
