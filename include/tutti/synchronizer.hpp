@@ -239,7 +239,7 @@ class TUTTI_API Synchronizer {
   /// Throws InvalidArgument on all ranks, and changes no file, if the directory has checkpoints but none can
   /// be used. That happens if they are damaged, belong to another model, or are on a node that is not part of
   /// the job. In an elastic run, another worker may have that model, so the first step reports a missing
-  /// node.
+  /// node. If a rank is lost during the call, the tensors may be partly overwritten.
   std::optional<State> resume(const std::string& directory);
 
   /// Ends the run, and leaves the mean of the replicas in every rank's tensors. A last allreduce averages the
