@@ -120,7 +120,8 @@ def test_residuals_reach_the_model(tmp_path, way, method, before, after, shards,
         torch.testing.assert_close(torch.tensor(found), whole_way(before), atol=2e-4, rtol=0)
 
 
-@pytest.mark.parametrize("method", ["bsp", "auto"])
+# On a busy machine, plain auto may begin with a local step, which does not average the gradients.
+@pytest.mark.parametrize("method", ["bsp", "auto:overhead=1e12"])
 def test_replicas_with_their_own_optimizer_states_resume_with_that_of_the_first(tmp_path, method):
     def train(rank, setting, until):
         model = Weights()
