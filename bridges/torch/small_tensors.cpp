@@ -16,11 +16,11 @@ bool is_plain_memory(const at::Tensor& tensor) {
 
 }  // namespace
 
-std::optional<std::span<float>> values_if_small(const at::Tensor& tensor) {
+float* memory_if_small(const at::Tensor& tensor) {
   if (!is_plain_memory(tensor) || tensor.scalar_type() != at::kFloat || !tensor.is_contiguous() ||
       tensor.numel() >= at::internal::GRAIN_SIZE)
-    return {};
-  return std::span(tensor.mutable_data_ptr<float>(), static_cast<std::size_t>(tensor.numel()));
+    return nullptr;
+  return tensor.mutable_data_ptr<float>();
 }
 
 at::Tensor concatenate_as_float(std::vector<at::Tensor> vectors) {

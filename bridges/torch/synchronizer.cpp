@@ -168,9 +168,12 @@ at::Tensor ModelSynchronizer::view_of(std::span<const float> values) const {
       .make_tensor();
 }
 
-at::Tensor ModelSynchronizer::gradient_like(Synchronizer& synchronizer, std::size_t tensor,
+float* ModelSynchronizer::memory_like(std::span<const float> values, const at::Tensor& like) const {
+  return !stream_ && std::cmp_equal(like.numel(), values.size()) ? memory_if_small(like) : nullptr;
+}
+
+at::Tensor ModelSynchronizer::gradient_like(std::span<const float> values, std::size_t tensor,
                                             const at::Tensor& like) const {
-  const std::span<float> values = synchronizer.gradient(tensor);
   TORCH_CHECK_VALUE(std::cmp_equal(like.numel(), values.size()) && like.is_floating_point(),
                     "synchronize: gradient ", tensor, " must have ", values.size(),
                     " floating-point values, but has the type ", like.scalar_type(), " and the shape ",
@@ -199,11 +202,10 @@ void ModelSynchronizer::write_gradients(const std::vector<std::size_t>& tensors,
       const std::span<float> to = synchronizer.gradient(tensors[i]);
       if (!gradients[i])
         view_of(to).zero_();
-      else if (const auto from = values_if_small(*gradients[i]);
-               from && !stream_ && from->size() == to.size())
-        std::ranges::copy(*from, to.begin());
+      else if (const float* const from = memory_like(to, *gradients[i]))
+        std::copy_n(from, to.size(), to.begin());
       else
-        gradient_like(synchronizer, tensors[i], *gradients[i]).copy_(gradients[i]->to_dense());
+        gradient_like(to, tensors[i], *gradients[i]).copy_(gradients[i]->to_dense());
       synchronizer.ready(tensors[i]);
     }
   });
@@ -216,11 +218,11 @@ void ModelSynchronizer::read_gradients(const std::vector<std::size_t>& tensors,
   call([&](Synchronizer& synchronizer) {
     for (std::size_t i = 0; i < tensors.size(); ++i) {
       const std::span<const float> from = synchronizer.gradient(tensors[i]);
-      if (const auto to = values_if_small(gradients[i]); to && !stream_ && to->size() == from.size()) {
+      if (float* const to = memory_like(from, gradients[i])) {
         gradients[i].unsafeGetTensorImpl()->bump_version();
-        std::ranges::copy(from, to->begin());
+        std::ranges::copy(from, to);
       } else {
-        gradients[i].copy_(gradient_like(synchronizer, tensors[i], gradients[i]));
+        gradients[i].copy_(gradient_like(from, tensors[i], gradients[i]));
       }
     }
   });

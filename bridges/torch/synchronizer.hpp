@@ -120,7 +120,9 @@ class ModelSynchronizer final : public torch::CustomClassHolder {
              const SyncOptions& options);
   /// Returns a tensor for values of the engine, or for a gradient in the shape of `like`.
   at::Tensor view_of(std::span<const float> values) const;
-  at::Tensor gradient_like(Synchronizer& synchronizer, std::size_t tensor, const at::Tensor& like) const;
+  at::Tensor gradient_like(std::span<const float> values, std::size_t tensor, const at::Tensor& like) const;
+  /// Returns the memory of a tensor if a plain copy can exchange it with `values`, and otherwise null.
+  float* memory_like(std::span<const float> values, const at::Tensor& like) const;
   double timeout() const;
   void require_same_memory() const;
 

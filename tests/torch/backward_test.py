@@ -382,11 +382,10 @@ def train_inside_transforms(method):
                 optimizer.step()
             return copy.deepcopy([part.state_dict() for part in (model, optimizer, sync)])
 
-    straight = train_on(inputs, method)
     resumed = train_on(inputs[6:], method, train_on(inputs[:6], method))
     assert all(each.isfinite().all() for each in resumed[0].values())
     if method != "auto":  # whose plans depend on time
-        torch.testing.assert_close(resumed[0], straight[0], rtol=0, atol=0)
+        torch.testing.assert_close(resumed[0], train_on(inputs, method)[0], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("method", ["local:period=2", "auto"])

@@ -18,6 +18,10 @@
 namespace tutti::synchronizer {
 namespace {
 
+constexpr const char* model_prefix = "model/";
+constexpr const char* buffer_prefix = "buffer/";
+constexpr const char* optimizer_prefix = "optimizer/";
+
 /// A tensor of the program, and the name of its entry in a checkpoint.
 struct NamedTensor {
   std::string name;
@@ -39,12 +43,12 @@ struct NamedTensor {
 std::vector<NamedTensor> tensors_of(const Run& run) {
   std::vector<NamedTensor> all;
   for (const Tensors::Entry& entry : run.parameters.entries())
-    all.push_back({"model/" + entry.tensor.name, run.parameters, entry});
+    all.push_back({model_prefix + entry.tensor.name, run.parameters, entry});
   // The names of the other tensors need not be unique.
   for (const auto& [prefix, group] :
-       {std::pair("buffer", &run.buffers), std::pair("optimizer", &run.optimizer)}) {
+       {std::pair(buffer_prefix, &run.buffers), std::pair(optimizer_prefix, &run.optimizer)}) {
     for (std::size_t i = 0; i < group->entries().size(); ++i)
-      all.push_back({fmt::format("{}/{}", prefix, i), *group, group->entries()[i]});
+      all.push_back({fmt::format("{}{}", prefix, i), *group, group->entries()[i]});
   }
   return all;
 }
@@ -160,7 +164,7 @@ State collect_tensors(const CheckpointJob& job, State& own) {
 }
 
 State without_tensors(State checkpoint) {
-  for (const char* const prefix : {"model/", "buffer/", "optimizer/"}) checkpoint.erase(prefix);
+  for (const char* const prefix : {model_prefix, buffer_prefix, optimizer_prefix}) checkpoint.erase(prefix);
   return checkpoint;
 }
 

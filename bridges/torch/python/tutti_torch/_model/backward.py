@@ -39,22 +39,22 @@ class _Pass:
     Attributes:
         is_in_graph: For each parameter, whether it is in the graph. Empty if no gradient can be sent early.
         additions: For each parameter, how often the pass has added to its gradient.
-        expected: How often it will do so. Empty if that cannot be predicted.
     """
 
     def __init__(self, parameter_count: int) -> None:
         self.is_in_graph: list[bool] = []
         self.additions = [0] * parameter_count
-        self.expected: list[int] = []
+        self._expected: list[int] = []
 
     def expect(self, is_in_graph: list[bool], additions: list[int]) -> None:
+        """`additions` is empty if they cannot be predicted."""
         self.is_in_graph = is_in_graph
-        self.expected = additions
+        self._expected = additions
 
     def count_addition(self, number: int) -> bool:
         """Returns whether the gradient of the parameter is known to be complete."""
         self.additions[number] += 1
-        return bool(self.expected) and self.additions[number] >= self.expected[number]
+        return bool(self._expected) and self.additions[number] >= self._expected[number]
 
 
 class BackwardWatch:

@@ -110,6 +110,9 @@ class Gradients:
         self._sizes = [each.numel() for each in self._parameters]
         # Most models are whole on each rank, and then need no Python code for the layout of each gradient.
         self._is_split = bool(run.parallelism.meshes) or run.parallelism.has_sharers()
+        self._has_sparse_adam = any(
+            isinstance(each, torch.optim.SparseAdam) for each in run.replica.optimizers
+        )
         self._setting_count = len(_settings_of(run.replica))
         self._sent_settings: list[float] = []  # the settings that went with this rank's last gradient
         self._totals: _Totals | None = None  # of the last averaged gradient
@@ -315,18 +318,21 @@ class Gradients:
             rows = [run.parallelism.own_rows(self._parameters[each], gradients[each]) for each in gradients]
         run.timed(run.engine.read_gradients, list(gradients), rows)
         scale = self._scale if is_scaled else None
-        has_sparse = any(isinstance(each, torch.optim.SparseAdam) for each in run.replica.optimizers)
-        for number, gradient in (
-            gradients.items() if scale is not None or self._is_split or has_sparse else ()
-        ):
-            parameter = self._parameters[number]
-            if scale is not None:
-                local(gradient).mul_(scale.to(gradient.device))
-            if sharers := run.parallelism.sharers(parameter):
-                run.timed(sharers.all_gather, local(gradient))
-            if isinstance(run.replica.optimizer_of[parameter], torch.optim.SparseAdam):
-                parameter.grad = gradient.to_sparse(1)
+        if scale is not None or self._is_split or self._has_sparse_adam:
+            for number, gradient in gradients.items():
+                self._complete(number, gradient, scale)
         self._checks.require_equal_drift(mean=totals.drift / max(totals.ranks_with_drift, 1))
+
+    def _complete(self, number: int, gradient: torch.Tensor, scale: torch.Tensor | None) -> None:
+        """Brings an averaged gradient into the form that the program expects."""
+        run = self._run
+        parameter = self._parameters[number]
+        if scale is not None:
+            local(gradient).mul_(scale.to(gradient.device))
+        if sharers := run.parallelism.sharers(parameter):
+            run.timed(sharers.all_gather, local(gradient))
+        if isinstance(run.replica.optimizer_of[parameter], torch.optim.SparseAdam):
+            parameter.grad = gradient.to_sparse(1)
 
     def use_mean_settings(self, rate_factor: float, has_contributed: bool) -> None:
         """Sets the mean learning rate, momentum and weight decay of the ranks that have contributed.
