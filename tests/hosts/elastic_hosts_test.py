@@ -391,6 +391,13 @@ def disturb(run, choices, permanent):
     return event
 
 
+def sockets_of(pid):
+    """Returns the state and the addresses of each TCP socket of a process."""
+    command = ["nsenter", "--target", str(pid), "--net", "ss", "--tcp", "--all", "--numeric", "--processes"]
+    rows = [line.split() for line in subprocess.check_output(command, text=True).splitlines()]
+    return [" ".join([row[0], *row[3:5]]) for row in rows if f"pid={pid}," in row[-1]]
+
+
 @pytest.mark.timeout(9000)  # leaves room for TUTTI_TEST_SOAK_SECONDS=3600
 def test_soak(tmp_path, cluster):
     """Random events, one after each recovery.
@@ -432,6 +439,8 @@ def test_soak(tmp_path, cluster):
             print(
                 f"{time.monotonic() - begin:.0f} s, {len(events)} events: descriptors, threads and KiB "
                 f"{usages[-1]}",
+                *(sockets_of(run.processes[number].pid) for number in permanent),
+                sep="\n",
                 flush=True,
             )
         # The first round is left out, in which code is still paged in.
