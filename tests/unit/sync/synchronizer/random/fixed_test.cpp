@@ -147,7 +147,8 @@ void run_fixed_trial(Trial& trial, Dice& dice) {
   base::require(plain == straight || !repeats, "the plain loop or its checkpoint has changed the run");
   check_progress(trial, plain, false);
 
-  trial.method = method;
+  // A resumed run keeps the options that it omits, and the new shape may have a single node.
+  trial.method = has_nodes ? method + ":replica=rank" : method;
   const Vector reshaped =
       FixedJob(trial, dice, false).run([&](JobRank& rank) { rank.trainee.resume(*rank.sync, portable); });
   check_progress(trial, reshaped,
