@@ -52,8 +52,12 @@ Vector replay_bsp(const Trial& trial, const History& history) {
 /// Local SGD with fragments, delay, paces and outer momentum, as policy.hpp and weights.hpp describe it.
 class LocalSgd {
  public:
-  LocalSgd(const Trial& trial, const Vector& start)
+  /// The velocity of the automatic momentum is stored in bf16. Close to a tie, the errors of fp32 decide
+  /// which way it is rounded, and the difference then moves the weight in later exchanges. `error_of_mean`
+  /// imitates such an error, in this rounding only.
+  LocalSgd(const Trial& trial, const Vector& start, double error_of_mean = 0)
       : trial_(trial),
+        error_of_mean_(error_of_mean),
         fresh_{.weights = start,
                .global_model = start,
                .sent_at = std::vector(trial.fragments, trial.warmup),
@@ -112,29 +116,15 @@ class LocalSgd {
     return model;
   }
 
-  /// How far a weight of finish() may be off because a velocity has been rounded the other way. The bound
-  /// assumes that every close tie goes wrong, and can reach 5e-3. The largest error in 1,000 seeds is 1.3e-4.
-  double rounding_error(const Generation& last, std::size_t index) const {
-    return std::min(replicas_.at(last.begin()->first).velocity[index].error_of_weight, 3e-4);
-  }
-
   /// How often the only replicas with some step have left before its exchange, added up over the fragments.
   std::uint64_t lost_steps = 0;
   bool has_absences = false;
 
  private:
-  /// The velocity of the automatic momentum is stored in bf16. Close to a tie, the errors of fp32 decide
-  /// which way it is rounded, and the difference then moves the weight in all later exchanges.
-  struct Velocity {
-    double value = 0;
-    double error = 0;  ///< this and the next are bounds
-    double error_of_weight = 0;
-  };
-
   struct Replica {
     Vector weights;
     Vector global_model;
-    std::vector<Velocity> velocity = std::vector<Velocity>(trained_weights);
+    Vector velocity = Vector(trained_weights);
     Vector sent = {};  ///< empty unless an exchange awaits its merge
     std::vector<std::uint64_t> sent_at;
     std::set<std::uint64_t> present = {};
@@ -196,8 +186,7 @@ class LocalSgd {
   }
 
   /// Returns how far the outer optimizer moves a weight of the global model.
-  double outer_step(double weight, double mean, Velocity& state) const {
-    double& velocity = state.value;
+  double outer_step(double weight, double mean, double& velocity) const {
     if (trial_.outer == Trial::Outer::none) return mean;
     if (trial_.outer == Trial::Outer::nesterov) {
       velocity = 0.3 * velocity + mean;
@@ -213,14 +202,8 @@ class LocalSgd {
         std::clamp(velocity, std::clamp(bound * mean, -size, 0.0), std::clamp(bound * mean, 0.0, size));
     const double limit = std::abs(velocity) + added * size / 8;
     const double exact = velocity + std::clamp(added * mean, -limit, limit) - spent * extra;
-    constexpr double error_of_mean = 2e-6;
-    const double error = state.error + (added + spent * bound) * (error_of_mean + state.error_of_weight);
-    const auto rounded = [](double value) {
-      return static_cast<double>(simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(value))));
-    };
-    velocity = rounded(exact);
-    state.error_of_weight += state.error;
-    state.error = std::max(rounded(exact + error) - velocity, velocity - rounded(exact - error));
+    const double disturbed = exact + (added + spent * bound) * error_of_mean_;
+    velocity = static_cast<double>(simd::from_bfloat16(simd::to_bfloat16(static_cast<float>(disturbed))));
     return mean + extra;
   }
 
@@ -238,6 +221,7 @@ class LocalSgd {
   }
 
   const Trial& trial_;
+  const double error_of_mean_;
   const Replica fresh_;
   std::map<std::size_t, Replica> replicas_;
   // The latest exchange.
@@ -265,12 +249,17 @@ double distance_of(const Trial& trial, const Vector& model) {
   return along / length / path_until(trial, trial.steps);
 }
 
+/// Returns the final model of a replay.
+Vector replayed(const Trial& trial, const History& history, double error_of_mean = 0) {
+  LocalSgd reference(trial, replay_bsp(trial, history), error_of_mean);
+  for (const auto& [number, generation] : history) reference.replay(generation);
+  return reference.finish(history.rbegin()->second);
+}
+
 /// Returns the distance of the same run without an outer optimizer.
 double plain_distance(Trial trial, const History& history) {
   trial.outer = Trial::Outer::none;
-  LocalSgd reference(trial, replay_bsp(trial, history));
-  for (const auto& [number, generation] : history) reference.replay(generation);
-  return distance_of(trial, reference.finish(history.rbegin()->second));
+  return distance_of(trial, replayed(trial, history));
 }
 
 /// Returns how much of the distance a run may lose with the residuals of its codec, in the cases in which
@@ -397,18 +386,25 @@ void check_against_replay(const Trial& trial, const Vector& model, const History
                 "the replay has lost {} steps of fragments; expected at most {} of each",
                 reference.lost_steps, lost_steps);
   check_progress(trial, model, reference.lost_steps == 0 && !has_uneven_steps && !runs_out, history);
-  // The automatic momentum waits while a codec sends nothing of a weight, and the replay has no codec.
-  const bool may_lack_gain =
-      trial.outer == Trial::Outer::automatic && trial.codec.find("density=") != std::string::npos;
+  // The automatic momentum waits while a codec sends nothing of a weight, or the wrong sign. The replay has
+  // no codec.
+  const bool is_coarse =
+      trial.codec.contains("density=") || trial.codec == "ternary" || trial.codec.starts_with("onebit");
+  const bool may_lack_gain = trial.outer == Trial::Outer::automatic && is_coarse;
   const double gain =
       may_lack_gain ? std::max(0.0, distance_of(trial, expected) - plain_distance(trial, history)) : 0;
   if (trial.task == Trial::Task::constant)
     base::require(is_near(trial, history, distance_of(trial, model), distance_of(trial, expected), gain),
                   "the model has moved by {:.5f} of its steps, and the replay by {:.5f}",
                   distance_of(trial, model), distance_of(trial, expected));
-  for (std::size_t i = 0; i < trained_weights && trial.codec.empty(); ++i)
-    base::require(std::abs(model[i] - expected[i]) < 2e-5 + reference.rounding_error(last, i),
+  if (!trial.codec.empty()) return;
+  const Vector rounded_up = replayed(trial, history, 2e-6);
+  const Vector rounded_down = replayed(trial, history, -2e-6);
+  for (std::size_t i = 0; i < trained_weights; ++i) {
+    const double of_ties = std::abs(rounded_up[i] - expected[i]) + std::abs(rounded_down[i] - expected[i]);
+    base::require(std::abs(model[i] - expected[i]) < 2e-5 + of_ties,
                   "weight {} is {:.6f}, and {:.6f} in the replay", i, model[i], expected[i]);
+  }
 }
 
 }  // namespace tutti::random_runs
