@@ -26,6 +26,9 @@ file(RENAME ${doc}/CHANGELOG.md ${doc}/NEWS)
 file(GLOB manual_pages ${share}/man/man1/*.1)
 run(gzip -9n ${doc}/NEWS ${doc}/changelog ${manual_pages})
 
+# package.cmake names the libstdc++ of the compiler, and CPack adds that of dpkg-shlibdeps beside it.
+file(WRITE ${share}/lintian/overrides/tutti "tutti: package-depends-on-multiple-libstdc-versions libstdc++6 libstdc++6\n")
+
 if(EXISTS ${share}/zsh)
   file(RENAME ${share}/zsh/site-functions ${share}/zsh/vendor-completions)
 endif()
