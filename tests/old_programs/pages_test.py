@@ -10,8 +10,8 @@ from old_programs.last_release import BLOCKS
 
 pytestmark = [pytest.mark.long("old-programs"), pytest.mark.mpi]
 
-# A measurement that takes minutes, and a program that CMake builds from today's source.
-LEFT_OUT = re.compile(r"against_mpi\.py|build/narx")
+# A measurement that the changelog lists as replaced, and a program that CMake builds from today's source.
+LEFT_OUT = re.compile(r"one_node\.py|build/narx")
 
 
 def is_command(block):
