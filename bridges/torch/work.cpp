@@ -9,6 +9,7 @@
 #include <algorithm>
 #include <span>
 #include <unordered_map>
+#include <utility>
 
 #include "checks.hpp"
 #include "collectives.hpp"
@@ -46,6 +47,8 @@ void require_in_time(bool is_complete, std::chrono::milliseconds timeout) {
   TORCH_CHECK_WITH(DistBackendError, is_complete, "tutti: wait() timed out after ", timeout.count(),
                    " ms; the operation continues, and you can wait for it again");
 }
+
+constexpr const char* wait_range = "wait for tutti";
 
 constexpr const char* resized_message =
     "a tensor was resized or replaced before the operation was complete; wait for it first";
@@ -295,6 +298,10 @@ c10::intrusive_ptr<c10::ivalue::Future> RecordedWork::getFutureResult() {
   return outcome_;
 }
 
+void RecordedWork::end_range() {
+  if (recordFunctionEndCallback_) std::exchange(recordFunctionEndCallback_, nullptr)();
+}
+
 void RecordedWork::end(const std::exception_ptr& error) {
   finish(error);
   c10::intrusive_ptr<c10::ivalue::Future> outcome;
@@ -309,7 +316,9 @@ QueuedWork::QueuedWork(std::shared_ptr<Group> group, const Operation& operation,
     : RecordedWork(*group, operation.type, operation.title, operation.inputs),
       group_(std::move(group)),
       staging_(staging_for(operation.title, device)),
-      future_(future_of_tensors(device)) {}
+      future_(future_of_tensors(device)) {
+  end_range();
+}
 
 QueuedWork::~QueuedWork() {
   if (staging_ && group_->is_inherited())
@@ -359,6 +368,7 @@ bool QueuedWork::isCompleted() {
 }
 
 bool QueuedWork::wait(std::chrono::milliseconds timeout) {
+  RECORD_USER_SCOPE(wait_range);
   require_own(*group_, "wait");
   require_in_time(group_->queue().wait(*call_, deadline_after(timeout)), timeout);
   if (error_) std::rethrow_exception(error_);
@@ -380,7 +390,9 @@ MessageWork::MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const 
       tensor_(tensor),
       staging_(staging_for(title, tensor.device())),
       extents_(staging_ ? Extents({{tensor}, {}}) : Extents()),
-      data_(staging_ ? at::Tensor() : plain(tensor)) {}
+      data_(staging_ ? at::Tensor() : plain(tensor)) {
+  end_range();
+}
 
 MessageWork::~MessageWork() {
   if (group_->is_inherited()) {
@@ -493,6 +505,7 @@ bool MessageWork::isCompleted() {
 }
 
 bool MessageWork::wait(std::chrono::milliseconds timeout) {
+  RECORD_USER_SCOPE(wait_range);
   require_own(*group_, "wait");
   const Group::Busy busy(*group_);
   require_in_time(has_ended(deadline_after(timeout)), timeout);

@@ -105,6 +105,10 @@ class RecordedWork : public c10d::Work {
  protected:
   RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs);
 
+  /// Ends the range now. An operation that can outlast its call must do this before it starts: the profiler
+  /// frees its events when it stops, and a range that ends after that writes to the freed memory.
+  void end_range();
+
   /// Ends the range and completes the future. `error` is null after a success.
   void end(const std::exception_ptr& error);
 

@@ -176,6 +176,33 @@ def test_profiler_shows_every_kind_of_call():
     run_ranks(2, body)
 
 
+@pytest.mark.parametrize("name", ["all_reduce", "recv", "send"])
+def test_no_range_of_the_profiler_outlasts_its_call(name):
+    """The profiler frees its events when it stops, so a range that ended later would corrupt memory."""
+    may_answer = PROCESSES.Event()
+
+    def start(rank):
+        tensor = torch.ones(1 << 22)  # too long for a send to complete without its receiver
+        if name == "all_reduce":
+            return distributed.all_reduce(tensor, async_op=True)
+        return (distributed.isend if rank == (name == "recv") else distributed.irecv)(tensor, 1 - rank)
+
+    def body(rank):
+        if rank == 1:
+            assert may_answer.wait(PATIENCE)
+            start(rank).wait()
+            return
+        with torch.profiler.profile() as profile:
+            work = start(rank)
+            with torch.profiler.record_function("later"):
+                may_answer.set()
+            work.wait()
+        ranges = {event.name: event.time_range for event in profile.events()}
+        assert ranges[f"tutti:{name}"].end <= ranges["later"].start <= ranges["wait for tutti"].start
+
+    run_ranks(2, body)
+
+
 @newer_than("2.16")
 def test_flight_recorder_shows_the_operation_that_hangs():
     has_dumped = PROCESSES.Event()
