@@ -1,6 +1,7 @@
 """`tutti report` on scaling runs whose times are known: verdict, findings, settings, plots and baseline."""
 
 import ast
+import csv
 import json
 import re
 import shlex
@@ -10,12 +11,14 @@ from pathlib import Path
 
 import pytest
 import simulated_links
-from programs import ROOT, TUTTI, run
+from programs import ROOT, TUTTI, mpirun, run
 from simulated_cluster import HEADER, Cluster, line_of
-from tutti_report.command import lines_of, main
+from tutti_report.command import main
 from tutti_report.files import InputError
 from tutti_report.inputs import analyze
-from tutti_report.scaling.findings import price_of
+from tutti_report.scaling.plan import Job
+from tutti_report.scaling.result_file import ResultFile
+from tutti_report.scaling.settings import price_of
 
 MIB = 1 << 20
 HEALTHY = Cluster()
@@ -197,7 +200,7 @@ def test_dense_training_is_kept_if_it_is_nearly_the_best():
     ],
 )
 def test_the_plan_of_auto_can_be_pasted_unless_it_is_slower(factor, method, reference):
-    [setting] = report_on(Cluster(compute=400e3), factor=times(factor, variant=["auto"])).settings
+    [setting] = report_on(Cluster(compute=150e3), factor=times(factor, variant=["auto"])).settings
     shell, python, cpp = setting.lines
     assert setting.reference == reference and shell.endswith(method[-4:])
     assert f'method="{method}", steps=' in python and f'{{.method = "{method}", .steps = ' in cpp
@@ -273,7 +276,8 @@ def test_the_page_has_one_unit_of_bandwidth_and_shows_scaling_first(rate, unit):
     cluster.write_model("s.model.csv")
     assert main([str(measured(cluster))]) == 0
     page = Path("report.html").read_text()
-    assert re.findall("<h2>(.*)</h2>", page)[:6] == [
+    assert re.findall("<h2>(.*)</h2>", page)[:7] == [
+        "How many nodes, with a fixed batch per rank",
         *("Findings", "Weak scaling of training", "Settings to use"),
         *("Allreduce", "Algorithms side by side", "Links"),
     ]
@@ -298,11 +302,179 @@ def test_the_lines_for_sites_give_each_host_its_rack():
     assert run("sh", "-c", script).split() == ["site1"] * 4 + ["site2"] * 4 and len(report.findings) == 1
 
 
+@pytest.mark.mpi
 def test_tuning_is_advised_if_another_algorithm_clearly_wins():
     report = report_on(Cluster(sizes=(4, 16, 64)), factor=times(2, variant=["selected"], ranks=[16]))
-    launcher, _, words = pasted(report)[-1].partition(" tutti ")
-    assert launcher == "mpirun --hostfile hosts -n 16" and "tree is 2.0 times" in report.settings[-1].reason
-    run(TUTTI, *words.split(), "--ranks", 2, "--seconds", 0.001, "--output", "profile")
+    setting = report.settings[-1]
+    assert "tree is 2.0 times" in setting.reason and "TUTTI_ORDER=any" in setting.reason
+    tune, explain = (line.removeprefix("mpirun --hostfile hosts -n 16 ") for line in setting.lines)
+    env = {"TUTTI_TUNING_FILE": "profile"}
+    run(*mpirun(2), TUTTI, *tune.split()[1:], "--seconds", 0.001, env=env)
+    assert explain.startswith("env TUTTI_ORDER=any tutti explain")
+    output = run(*mpirun(2), *explain.replace("tutti", str(TUTTI)).split(), env=env)
+    assert "profile" in output and "warning" not in output
+
+
+def calls_between(low, high, variants=("selected", "ring", "tree")):
+    """Gives the collectives on 4 nodes percentiles at these multiples of their median."""
+    return lambda row: (
+        dict(p1_us=low * row["time_us"], p99_us=high * row["time_us"])
+        if row["ranks"] == 16 and row["variant"] in variants
+        else {}
+    )
+
+
+@pytest.mark.parametrize(
+    "change, is_advised, is_finding",
+    [
+        (calls_between(0.9, 1.2), True, False),
+        (calls_between(0.9, 50, ["selected"]), True, False),  # a few slow calls
+        (calls_between(0.9, 50, ["ring", "tree"]), False, False),
+        (calls_between(0.04, 1.7), False, True),
+        (calls_between(0.04, 1.1, ["selected"]), False, True),
+    ],
+)
+def test_unsteady_collectives_are_a_finding_and_give_no_advice(change, is_advised, is_finding):
+    slow = times(7, variant=["selected"], ranks=[16])
+    report = report_on(Cluster(sizes=(4, 16, 64)), factor=slow, change=change)
+    assert any("tutti tune" in line for line in pasted(report)) == is_advised
+    unsteady = [
+        finding for finding in report.findings if "on 4 nodes (16 ranks) are unsteady" in finding.title
+    ]
+    assert len(unsteady) == is_finding == ("unsteady" in report.verdicts[0].text)
+    assert all("allreduce of 4 B took between 22.7 µs and " in finding.evidence for finding in unsteady)
+    assert not is_finding or titles(report) == [unsteady[0].title]
+
+
+def test_a_burst_through_a_rate_limiter_is_not_unsteady():
+    assert titles(report_on(change=calls_between(0.01, 1.2))) == []
+
+
+def test_a_faulty_link_explains_unsteady_times():
+    report = report_on(
+        fault=dict(lossy=simulated_links.both("h3", 0.03)),
+        factor=times(50, ranks=[16]),
+        change=calls_between(0.01, 2),
+    )
+    [finding] = report.findings
+    assert "h3" in finding.title and "are unsteady" in finding.evidence
+
+
+@pytest.mark.parametrize(
+    "ranks, start, marked",
+    [([32], "Use 4 nodes", ["8"]), ([4], "The times are too unsteady", ["1", "2", "4", "8"])],
+)
+def test_an_unsteady_training_is_marked_and_gives_no_advice(ranks, start, marked):
+    HEALTHY.write_model("s.model.csv")
+    report = report_on(Cluster(repeats=2), factor=times(3, kind=["train-weak"], ranks=ranks, repeat=[2]))
+    [answer] = report.answers
+    assert answer.text.startswith(start) and "not predicted" in answer.note
+    assert [row[0] for row in answer.table.rows if "(" in row[0]] == [f"{each} (unsteady)" for each in marked]
+    assert ["are unsteady" in finding.title for finding in report.findings] == [True]
+    assert any("to 8 nodes" in setting.reason for setting in report.settings) == (32 not in ranks)
+
+
+@pytest.mark.parametrize(
+    "int8_ms, auto_ms, plan, expected",
+    [
+        (748, 771, "--sync bsp --codec int4", "--codec int8"),
+        (748, 700, "--sync bsp --codec int4", "--codec int8"),
+        (748, 650, "--sync bsp --codec int4", "--sync bsp --codec int4"),
+        (748, 700, "--sync local:period=4", "--codec int8"),
+        (700, 748, "--sync bsp --codec bf16", "--sync bsp --codec bf16"),
+        (1300, 1290, "--sync bsp --codec int4", None),
+        (1300, 1000, "", None),  # the plan is dense too
+        (1300, 650, "--codec $(x);y", "--codec '$(x);y'"),
+    ],
+)
+def test_the_least_lossy_of_the_fast_variants_is_recommended(int8_ms, auto_ms, plan, expected):
+    changes = {
+        "dense": dict(time_us=1385e3),
+        "int8": dict(time_us=1e3 * int8_ms),
+        "auto": dict(time_us=1e3 * auto_ms, note=plan),
+    }
+    cluster = Cluster(hosts=2, slots=1, compute=600e3, sizes=())
+    report = report_on(cluster, change=lambda row: changes[row["variant"]] if row["ranks"] == 2 else {})
+    assert pasted(report)[:1] == ([f"tutti train {expected}"] if expected else [])
+    assert not expected or report.answers[0].text.startswith(f"Use 2 nodes with `{expected}`: ")
+
+
+def test_the_table_of_nodes_has_speedup_and_node_hours_for_both_kinds_of_batch():
+    cluster = Cluster(slots=1, compute=400e3, strong=True)
+    cluster.write_model("s.model.csv")
+    report = report_on(cluster)
+    shares = {"dense": 1, "int8": 1 / 4, "local:period=16+int4": 1 / 16}
+    for answer, is_strong in zip(report.answers, (False, True), strict=True):
+        assert ("global batch" in answer.table.title) == is_strong
+        assert [row[0] for row in answer.table.rows] == [
+            *("1", "2", "4", "8"),
+            *(f"{nodes} (predicted)" for nodes in (32, 128, 512)),
+        ]
+        for label, speedup, hours, variant, _ in answer.table.rows:
+            nodes = int(label.split()[0])
+            waiting = shares[variant] * cluster.allreduce("selected", nodes, nodes, 100e6)
+            cost = 1 + waiting * (nodes if is_strong else 1) / 400e3
+            assert (float(speedup), float(hours)) == pytest.approx((nodes / cost, cost), rel=0.006)
+    assert re.match("Use 8 nodes with .* up to 512 nodes pay off", report.answers[0].text)
+    assert report.answers[1].table.styles.index("advised") == 3 and "pay off" not in report.answers[1].text
+    assert len(report.settings) == 2 and len(set(pasted(report))) == len(pasted(report))
+    assert not any("Strong scaling" in finding.title for finding in report.findings)
+
+
+@pytest.mark.parametrize(
+    "steps, text",
+    [
+        (
+            [(1, 80), (2, 50), (4, 40)],
+            "Use 2 ranks: that is 1.6 times as fast, for 1.25 times the rank-hours. "
+            "If only time counts, 4 ranks are 2 times as fast, for 2 times the rank-hours.",
+        ),
+        ([(1, 80), (2, 90)], "Use 1 rank. More ranks are slower."),
+    ],
+)
+def test_the_advice_is_the_fastest_count_that_wastes_little(steps, text):
+    assert analyze([command("s.csv", *steps)]).answers[0].text == text
+
+
+def test_predicted_rows_are_no_better_than_the_measurements_suggest():
+    def rows(factor):
+        [answer] = report_on(factor=times(factor, kind=["train-weak"], ranks=[32])).answers
+        assert "train-strong" in answer.note
+        return [float(row[2]) for row in answer.table.rows[4:]]
+
+    HEALTHY.write_model("s.model.csv")
+    assert len(rows(1)) == 3 and rows(1.4) == pytest.approx([1.4 * hours for hours in rows(1)], rel=0.01)
+    assert rows(2) == []
+
+
+@pytest.mark.parametrize("name", ["=SUM(A1:A9)", "+x", "-x", "@x", "'=x"])
+def test_a_name_is_no_formula_in_the_file_and_is_reported_as_it_was(name):
+    with ResultFile(Path("s.csv"), "") as results:
+        results.load_or_create({})
+        results.add_lost([name], "mtu", name)
+        results.add_gap("failed", Job("bench", "ring", 2), f" {name}")
+    cells = [cell for row in csv.reader(Path("s.csv").read_text().splitlines()) for cell in row]
+    assert not any(cell.startswith(tuple("=+-@")) for cell in cells)
+    lost, failed = analyze([Path("s.csv")]).findings
+    assert f"node {name}:" in lost.title and f"error was: {name}." in failed.evidence
+    assert shlex.split(re.search("`(ping.*?)`", lost.advice)[1])[-2:] == ["--", name]
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        lambda text: "\ufeff" + text.replace("\n", "\r\n"),
+        lambda text: text.replace("\n", "\r"),
+        lambda text: text.replace(HEADER, f"\n{HEADER},,,\n{HEADER}") + ",,,,\n\n",
+        lambda text: re.sub(r"(?m)^[^#].*", lambda line: '"' + line[0].replace(",", '";"') + '"', text),
+    ],
+)
+def test_a_file_that_was_saved_again_gives_the_same_answer(save):
+    path = Cluster(hosts=2).write("s.csv")
+    expected = analyze([path])
+    path.write_bytes(save(path.read_text()).encode())
+    report = analyze([path])
+    assert (report.answers, report.verdicts) == (expected.answers, expected.verdicts)
 
 
 def test_predictions_are_plotted_only_if_the_model_fits():
@@ -428,7 +600,10 @@ def test_the_text_is_printed_without_matplotlib(factor, status):
         text=True,
     )
     assert result.returncode == status and "pip install matplotlib" in result.stderr
-    assert re.match(r"The links of 8 nodes .*\n(\d\. .*\n)+Settings to use:\n", result.stdout)
+    assert re.match(
+        r"How many nodes.*\n(  .*\n){5}\nThe links of 8 nodes .*\n(\d\. .*\n)+Settings to use:\n",
+        result.stdout,
+    )
 
 
 def test_a_file_that_is_cut_within_a_line_is_refused_with_that_line():
@@ -462,12 +637,13 @@ def test_a_wrong_value_is_refused_with_its_line_and_column(column, value):
         analyze([Path("s.csv")])
 
 
-def test_the_page_begins_with_the_verdict_and_escapes_names():
+def test_the_page_begins_with_the_table_and_escapes_names():
     path = Cluster(hosts=2, sizes=()).write("s.csv", extra=LOST.replace("h8", "<i>"))
     path.write_text(path.read_text().replace("local:", "<i>:"))
     assert main(["s.csv"]) == 0
     page = Path("report.html").read_text()
-    places = [page.index(text) for text in ("the links were not", "Findings", "<img ", "<pre>tutti train")]
+    texts = ("<th>node-hours", "the links were not", "Findings", "<img ", "<pre>tutti train")
+    places = [page.index(text) for text in texts]
     assert places == sorted(places) and "<i>" not in page
 
 
@@ -504,7 +680,7 @@ def test_a_run_with_sites_has_the_limit_of_its_uplink_and_is_not_told_to_declare
     path = measured(fault=TWO_RACKS)
     path.write_text(HEADER + line_of(**row, time_us=64 * MIB / 125, min_link_bytes=64 * MIB))
     report = analyze([path])
-    assert "reaches 100 %" in next(lines_of(report)) and not pasted(report)
+    assert "reaches 100 %" in report.verdicts[0].text and not pasted(report)
 
 
 def test_a_small_fault_does_not_hide_a_slow_collective():
@@ -514,4 +690,4 @@ def test_a_small_fault_does_not_hide_a_slow_collective():
 
 
 def test_the_verdict_names_a_base_other_than_one_node():
-    assert "relative to dense on 2 nodes" in next(lines_of(report_on(factor=lambda row: row["ranks"] > 4)))
+    assert "relative to dense on 2 nodes" in report_on(factor=lambda row: row["ranks"] > 4).verdicts[0].text

@@ -169,6 +169,69 @@ def test_findings_of_a_run_and_its_trace():
     assert titles(written("nan/metrics.jsonl", epoch(1, train_loss=None))) == ["The model does not learn"]
 
 
+def finished(name, **fields):
+    return written(f"{name}/metrics.jsonl", epoch(1, **fields) + SUMMARY)
+
+
+def test_several_runs_open_with_their_comparison_and_share_their_findings(capsys):
+    runs = [
+        finished(name, test_accuracy=accuracy, seconds=seconds, communication_fraction=waiting)
+        for name, accuracy, seconds, waiting in [
+            ("dense", 0.86, 9, 0.8),
+            ("int8", 0.85, 4, 0.5),
+            ("topk", 0.805, 2, 0.3),
+            ("local", 0.855, 5, 0.1),
+        ]
+    ]
+    assert main(list(map(str, runs))) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert re.match("Comparison of the runs. The run int8 is the fastest .* topk lost 5.5 points", lines[0])
+    assert lines[3].split()[:5] == ["int8", "85.00", "%", "1", "4"]
+    assert [line for line in lines if re.match(r"\d\. ", line)] == [
+        "1. topk: Compared with dense, topk lost 5.5 points of test accuracy",
+        "2. dense, int8 and topk: Rank 0 waits for communication or for other ranks in 30 to 80 % of a step",
+    ]
+    page = Path("report.html").read_text()
+    assert page.index("<th>test accuracy") < page.index("Findings") and "Nothing stands out in local." in page
+
+
+@pytest.mark.parametrize(
+    "fields, text",
+    [
+        (dict(test_loss=1.05, seconds=1), "The run b is the fastest"),
+        (dict(test_loss=1.5, seconds=1), "b ended with a test loss of 1.5 instead of 1."),
+        (dict(test_loss=None, train_loss=None), "unfinished or diverged: b."),
+        (dict(test_accuracy=0.5), "only some of them classify"),
+    ],
+)
+def test_runs_without_an_accuracy_are_compared_by_their_loss(fields, text):
+    assert text in analyze([finished("a"), finished("b", **fields)]).answers[0].text
+
+
+def test_findings_about_different_ranks_are_not_merged():
+    causes = dict(a={3: 2}, b={1: 2}, c={3: 3})
+    report = analyze([write_trace(name, slow=slow) for name, slow in causes.items()])
+    assert [finding.sources for finding in report.findings] == [["c", "a"], ["b"]]
+
+
+def test_a_full_standard_output_is_an_error():
+    with open("/dev/full", "w") as full:
+        result = subprocess.run(
+            [TUTTI, "report", finished("a")], stdout=full, stderr=subprocess.PIPE, text=True
+        )
+    assert result.returncode == 1 and re.fullmatch(
+        ".*: cannot write to the standard output: .*\n", result.stderr
+    )
+
+
+def test_names_send_no_codes_to_the_terminal(capsys):
+    name = "a\x1b[2Jb"
+    assert main([name]) == 2
+    assert main([str(written(f"{name}/metrics.jsonl", "")), "--output", f"{name}.html"]) == 0
+    text = "".join(capsys.readouterr())
+    assert "\x1b" not in text and "'a?[2Jb'" in text and "wrote a?[2Jb.html" in text
+
+
 def test_a_run_matches_its_trace_on_a_busy_host():
     times = {"seconds": 2.049, "communication_fraction": 105 / 205}
     run = written("run/metrics.jsonl", epoch(1, **times) + epoch(2, **times) + SUMMARY)
@@ -1001,6 +1064,8 @@ def test_a_comparison_recommends_the_fastest_method_that_keeps_the_accuracy():
         (BENCH, "has no rows"),
         (BENCH + "4,,,,nan,1,1,,1,0,,,,\n", "input:2: unexpected value: median_us is 'nan'"),
         (BENCH + "4,1\n", "input:2: 2 columns where 14 are expected"),
+        (BENCH + "#\n4" + 15 * ",1" + "\n", "input:3: 16 columns where 14 are expected"),
+        (BENCH + '4,"1\n5,1\n', "input:2: unexpected value: unexpected end of data"),
     ],
 )
 def test_bad_input_is_named(text, message, capsys):

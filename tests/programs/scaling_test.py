@@ -166,7 +166,7 @@ def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
         "# three notations\na slots=3 max_slots=9\n\nb:2\nc  # slots=7\nd\nc\ne max_slots=4\n"
     )
     output = run(*FAKE, "--hostfile", "hosts")
-    assert output.startswith("28 jobs on 1, 2, 3, 5, 8, 12 ranks of 5 nodes.\n")
+    assert output.startswith("38 jobs on 1, 2, 3, 5, 8, 12 ranks of 5 nodes.\n")
     assert column("hosts", "bench") == [
         "a=0-2;b=3-4;c=5-6;d=7;e=8-11",
         "a=0-2",
@@ -176,6 +176,9 @@ def test_the_default_sweep_fills_a_host_and_then_takes_whole_hosts():
     ]
     for variant in "ring", "tree", "int8", "auto":
         assert {ranks for _, name, ranks in keys() if name == variant} == {3, 5, 8, 12}
+    assert column("ranks", "train-strong") == ["3", "12", "8", "5"] and column("work", "train-strong") == [
+        "3"
+    ]
     assert calls()[2].startswith("-n 12 ") and calls()[2].endswith("--links")
     assert [row["GBps"] for row in csv_rows("scaling.links.csv")] == ["1.25", "1.25"]
     assert [call.split()[1] for call in calls() if "--limit" in call] == ["3", "2"]
@@ -648,13 +651,24 @@ def test_predictions_continue_the_measured_points():
     command = [*with_report("ls *.csv"), "--hostfile", "hosts"]
     # A long budget also gives the predictions enough time on a busy machine.
     run(*command, "--time-budget", "10h", env={"TUTTI_TUNING_FILE": "off"})
-    rows = {(row["variant"], int(row["ranks"])): row for row in csv_rows("scaling.model.csv")}
+    rows = csv_rows("scaling.model.csv")
+    assert {int(row["ranks"]) for row in rows if row["kind"] == "train-strong"} == {2, 8, 32, 128}
+    rows = {(row["variant"], int(row["ranks"])): row for row in rows if row["kind"] != "train-strong"}
     assert list(rows) == [
         (variant, ranks) for ranks in (2, 8, 32, 128) for variant in ("selected", "dense", "int8", "auto")
     ]
     assert float(rows["selected", 128]["busbw_GBps"]) == pytest.approx(1.25, rel=0.05)
     # At 50 Mbit/s, dense gradients send twice 102 MB in 33 s. The plan has local steps and a codec.
-    slow = "--output", "slow.csv", "--time-budget", "10h", "--parameters", 25_600_000
+    slow = (
+        "--output",
+        "slow.csv",
+        "--time-budget",
+        "10h",
+        "--parameters",
+        25_600_000,
+        "--kinds",
+        "links train",
+    )
     plan = "local:period=32+int4"
     run(*command, *slow, env={"TUTTI_TUNING_FILE": "off", "RATE": 0.00625, "PLAN": plan})
     steps = {
@@ -719,6 +733,13 @@ def test_the_report_comes_last_and_decides_on_the_baseline():
     assert "--baseline a.b.csv --tolerance 5" in run(*with_report("echo $*; exit 3"), *compared, status=3)
     assert_refused("is also the output", *broken, *compared, "--output", "a.b.csv")
     assert_refused("launcher:3: the header lacks", *broken, "--baseline", "launcher")
+
+
+def test_odd_names_reach_the_report_and_not_the_terminal():
+    output = run(*with_report('printf "<%s>" "$@"; exit 1'), *ONCE, *SELECTED, "--output", "-a b.csv")
+    assert "<./-a b.csv><--output><./-a b.html>" in output and "`tutti report './-a b.csv'`" in output
+    output = run(*FAKE, *ONCE, *SELECTED, status=1, env={"FAILING": "bench*", "ERROR": "a\x1b[2Jb"})
+    assert "\x1b" not in output and "a?[2Jb" in output
 
 
 def test_failed_jobs_block_neither_the_others_nor_the_report():

@@ -37,6 +37,7 @@ class Cluster:
     repeats: int = 1
     noise: float = 0
     seed: int = 0
+    strong: bool = False  # whether training is also measured with a fixed global batch
 
     def allreduce(self, algorithm, hosts, ranks, size):
         if algorithm == "selected":
@@ -65,6 +66,10 @@ class Cluster:
             time = self.compute + share * self.allreduce("selected", hosts, ranks, 4 * self.parameters)
             row = dict(kind="train-weak", variant=variant, size=self.parameters, time_us=time)
             yield row | dict(compute_us=self.compute, work=ranks, note=options)
+            if self.strong and ranks >= self.slots:
+                compute = self.compute * self.slots / ranks
+                row.update(kind="train-strong", time_us=time - self.compute + compute)
+                yield row | dict(compute_us=compute, work=self.slots, note=options)
 
     def shapes(self):
         def doubling(last):
@@ -77,8 +82,9 @@ class Cluster:
         slots = ranks // hosts
         return ";".join(f"h{host + 1}={slots * host}-{slots * (host + 1) - 1}" for host in range(hosts))
 
-    def write(self, path, factor=lambda row: 1, extra=""):
-        """`factor(row)` multiplies the time of a row; 0 leaves the row out. `extra` has further lines."""
+    def write(self, path, factor=lambda row: 1, extra="", change=lambda row: {}):
+        """`factor(row)` multiplies the time of a row; 0 leaves the row out. `extra` has further lines.
+        `change(row)` returns columns to replace."""
         generator = random.Random(self.seed)
         lines = ["# launcher: mpirun --hostfile hosts\n", HEADER]
         for repeat in range(1, self.repeats + 1):
@@ -87,7 +93,7 @@ class Cluster:
                     row.update(ranks=ranks, repeat=repeat, hosts=self.places(hosts, ranks))
                     row["time_us"] *= factor(row) * (1 + self.noise * generator.random())
                     if row["time_us"]:
-                        lines.append(line_of(**row))
+                        lines.append(line_of(**row | change(row)))
         Path(path).write_text("".join(lines) + extra)
         return Path(path)
 

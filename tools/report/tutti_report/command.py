@@ -1,6 +1,7 @@
 """The command line."""
 
 import argparse
+import contextlib
 import importlib.util
 import math
 import re
@@ -9,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from . import page
-from .content import Report, printable
+from .content import Report, Table, listed, printable, printable_lines
 from .files import InputError
 from .inputs import analyze
 
@@ -81,15 +82,26 @@ def write(report: Report, options: argparse.Namespace) -> None:
 
 
 def fail(status: int, text: str) -> int:
-    print(f"tutti report: error: {text}", file=sys.stderr)
+    print(f"tutti report: error: {printable_lines(text)}", file=sys.stderr)
     return status
 
 
+def table_lines(table: Table) -> Iterator[str]:
+    rows = [table.header, *table.rows]
+    widths = [max(map(len, column)) for column in zip(*rows)]
+    for first, *others in rows:
+        yield "  ".join(["", first.ljust(widths[0]), *map(str.rjust, others, widths[1:])])
+
+
 def lines_of(report: Report) -> Iterator[str]:
+    for answer in report.answers:
+        yield f"{report.with_source(answer.source, answer.table.title)}. {answer.text}"
+        yield from table_lines(answer.table)
+        yield ""
     for verdict in report.verdicts:
         yield report.with_source(verdict.source, verdict.text)
     for number, finding in enumerate(report.findings, 1):
-        yield f"{number}. {finding.source}: {finding.title}"
+        yield f"{number}. {listed(finding.sources)}: {finding.title}"
     if not report.findings:
         yield page.NOTHING_FOUND
     if report.settings:
@@ -111,7 +123,8 @@ def try_to_write(report: Report, options: argparse.Namespace) -> int:
         write(report, options)
     except OSError as error:
         return fail(1, f"cannot write '{error.filename or options.output}': {error.strerror}")
-    print(f"wrote {options.output}" + (f" and the figures in {options.figures}" if options.figures else ""))
+    figures = f" and the figures in {options.figures}" if options.figures else ""
+    print(printable(f"wrote {options.output}{figures}"))
     return 0
 
 
@@ -126,6 +139,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report = analyze(options.inputs, options.baseline, options.tolerance / 100)
     except InputError as error:
         return fail(2, str(error))
-    print("\n".join(map(printable, lines_of(report))), flush=True)
-    status = try_to_write(report, options)
+    try:
+        print("\n".join(map(printable, lines_of(report))), flush=True)
+        status = try_to_write(report, options)
+        sys.stdout.flush()
+    except OSError as error:
+        with contextlib.suppress(OSError):  # or else Python would fail again when it exits
+            sys.stdout.close()
+        return fail(1, f"cannot write to the standard output: {error.strerror}")
     return WORSE if report.is_worse else status

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
+from .content import printable_lines
+
 ROOT = Path(__file__).resolve().parents[3]
 BUILD = Path(os.environ.get("TUTTI_BUILD") or ROOT / "build")
 EXIT_STOPPED = 75  # EX_TEMPFAIL, as for `tutti train`
@@ -25,7 +27,7 @@ class Stopped(Exception):
 
 def warn(text: object) -> None:
     try:
-        print(f"{Path(sys.argv[0]).name}: {text}", file=sys.stderr, flush=True)
+        print(f"{Path(sys.argv[0]).name}: {printable_lines(text)}", file=sys.stderr, flush=True)
     except OSError:  # a closed terminal must not keep the script from ending its ranks
         pass
 
@@ -117,6 +119,11 @@ def words(text: str) -> list[str]:
         return shlex.split(text)
     except ValueError as error:
         raise Failure(f"cannot split <{text}> into words: {error}") from None
+
+
+def as_argument(path: Path) -> str:
+    """Spells a path so that no program takes it for an option."""
+    return f"./{path}" if str(path).startswith("-") else str(path)
 
 
 def options_in(text: str) -> dict[str, str]:

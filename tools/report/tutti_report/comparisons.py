@@ -9,6 +9,7 @@ from .content import (
     COMPUTE,
     FAILURE,
     NOTABLE_CAUSE,
+    TOLERATED_LOSS,
     WAITING,
     Bars,
     Curve,
@@ -22,8 +23,6 @@ from .content import (
     rounded,
 )
 from .files import Record, csv_rows, grouped, optional_number
-
-TOLERATED_LOSS = 0.01  # of test accuracy, for a method that is recommended
 
 
 @dataclass

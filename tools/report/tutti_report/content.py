@@ -12,12 +12,14 @@ from typing import Literal
 # Every job communicates and jitters a little, so these need a larger one.
 NOTABLE_CAUSE = 0.10
 NOTABLE_OVERHEAD = 0.25
+TOLERATED_LOSS = 0.01  # of test accuracy, for a method or a run that is recommended
 # The cost of a failure or a wrong result, which comes before any loss of time.
 FAILURE = math.inf
 
 Point = tuple[float, float]
 # "baseline" is for another library. With "steps", a value holds until the next point.
 Style = Literal["measured", "baseline", "model", "limit", "steps"]
+RowStyle = Literal["", "advised", "uncertain", "worse"]
 Scale = Literal["linear", "from zero", "log", "ranks", "bytes"]  # the last three are logarithmic
 
 
@@ -29,6 +31,12 @@ class Finding:
     evidence: str
     advice: str
     seconds: float = 0  # time lost to this cause; 0 if unknown
+    cost_text: str = ""  # replaces the page's own words for `cost`
+    other_sources: Sequence[str] = ()  # further inputs that have this finding
+
+    @property
+    def sources(self) -> list[str]:
+        return [self.source, *self.other_sources]
 
 
 @dataclass
@@ -114,6 +122,17 @@ class Table:
     title: str
     header: list[str]
     rows: list[list[str]]
+    styles: Sequence[RowStyle] = ()  # one for each row, or none
+
+
+@dataclass
+class Answer:
+    """What the reader has come for. The report opens with it."""
+
+    source: str
+    text: str
+    table: Table
+    note: str  # how to read the table
 
 
 @dataclass
@@ -129,6 +148,7 @@ class Section:
 @dataclass
 class Report:
     names: list[str]
+    answers: list[Answer] = field(default_factory=list)
     verdicts: list[Verdict] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     settings: list[Setting] = field(default_factory=list)
@@ -137,8 +157,8 @@ class Report:
     is_worse: bool = False  # than the baseline
 
     def with_source(self, source: str, text: str) -> str:
-        """Says which run a verdict or a setting is about, if there are several."""
-        return f"{source}: {text}" if len(self.verdicts) > 1 else text
+        """Says which run an answer, a verdict or a setting is about, if there are several."""
+        return f"{source}: {text}" if source and len(self.verdicts) > 1 else text
 
 
 # The parts of a step, which have the same color in all plots.
@@ -158,6 +178,11 @@ FREEZE = "a process freezes"
 def printable(text: str) -> str:
     """Replaces control characters, which XML forbids and terminals interpret."""
     return "".join(character if character.isprintable() else "?" for character in text)
+
+
+def printable_lines(text: object) -> str:
+    """Like `printable`, but keeps the lines of a message apart."""
+    return "\n".join(map(printable, str(text).expandtabs().replace("\r\n", "\n").split("\n")))
 
 
 def rounded(value: float) -> str:

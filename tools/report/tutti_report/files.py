@@ -111,10 +111,9 @@ def json_lines(path: Path) -> Iterator[tuple[int, Record]]:
                 )
 
 
-def columns_of(header: str) -> tuple[str, list[str]]:
-    """Returns the delimiter and the column names of the first line of a CSV file."""
-    delimiter = ";" if ";" in header else ","
-    return delimiter, [name.strip('"') for name in header.strip().split(delimiter)]
+def csv_reader(lines: Sequence[str], strict: bool = True) -> "csv.DictReader[str]":
+    """The first line is the header, with commas or semicolons."""
+    return csv.DictReader(lines, delimiter=";" if ";" in lines[0] else ",", strict=strict)
 
 
 def csv_rows(
@@ -122,40 +121,38 @@ def csv_rows(
 ) -> list[Item]:
     """Returns convert(row) for each row, which is a dict.
 
-    Skips comments and repeated headers. Raises InputError if the header lacks one of `columns`, if the
-    last line is truncated, or if there is no row and not `may_be_empty`.
+    Skips comments, empty rows and repeated headers. Raises InputError if the header lacks one of `columns`,
+    if the last line is truncated, or if there is no row and not `may_be_empty`.
     """
     with open_text(path) as file:
         all_lines = file.readlines()
     require_known_format("".join(line for line in all_lines if line.startswith("#")), path)
-    lines = [
-        (line_number, line)
-        for line_number, line in enumerate(all_lines, 1)
-        if line.strip() and not line.startswith("#")
-    ]
-    rows = []
-    for line_number, line in lines:
-        if line == lines[0][1]:
-            delimiter, names = columns_of(line)
-            if missing := [column for column in columns if column not in names]:
-                raise InputError(
-                    f"{path}:{line_number}: the header lacks {', '.join(missing)}; the file is truncated, or "
-                    "from another program or version"
-                )
-            continue
-        with reading(f"{path}:{line_number}"):
-            values = next(csv.reader([line], delimiter=delimiter))
-            if len(values) != len(names):
-                raise InputError(
-                    f"{path}:{line_number}: {len(values)} columns where {len(names)} are expected"
-                )
-            rows.append(convert(dict(zip(names, values))))
-    if not rows and not (lines and may_be_empty):
-        raise InputError(f"'{path}' has no rows: nothing was measured")
-    line_number, line = lines[-1]
-    if not line.endswith("\n"):
+    content = [each for each in enumerate(all_lines, 1) if each[1].strip(",; \t\r\n") and each[1][0] != "#"]
+    empty = InputError(f"'{path}' has no rows: nothing was measured")
+    if not content:
+        raise empty
+    numbers, lines = zip(content[0], *(each for each in content if each[1] != content[0][1]))
+    reader = csv_reader(lines)
+    with reading(f"{path}:{numbers[0]}"):
+        names = reader.fieldnames or []
+    if missing := [column for column in columns if column not in names]:
         raise InputError(
-            f"{path}:{line_number}: the file ends within this line; copy the file again, or remove the line"
+            f"{path}:{numbers[0]}: the header lacks {', '.join(missing)}; the file is truncated, or from "
+            "another program or version"
+        )
+    rows = []
+    while reader.line_num < len(lines):
+        with reading(place := f"{path}:{numbers[reader.line_num]}"):
+            row = next(reader)
+            # DictReader gives missing fields the value None, and lists further ones under the key None.
+            if surplus := len(row.get(None, ())) - list(row.values()).count(None):
+                raise InputError(f"{place}: {len(names) + surplus} columns where {len(names)} are expected")
+            rows.append(convert(row))
+    if not rows and not may_be_empty:
+        raise empty
+    if not lines[-1].endswith(("\n", "\r")):
+        raise InputError(
+            f"{path}:{numbers[-1]}: the file ends within this line; copy the file again, or remove the line"
         )
     return rows
 

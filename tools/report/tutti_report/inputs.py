@@ -17,8 +17,9 @@ from . import (
 )
 from .benchmarks import Benchmark
 from .comparisons import Comparison
-from .content import Report
-from .files import InputError, columns_of, open_text, require_known_format
+from .content import Report, printable
+from .files import InputError, csv_reader, open_text, require_known_format
+from .merging import merged
 from .runs import Run
 from .scaling import results, section
 from .scaling.baseline import Baseline
@@ -78,7 +79,7 @@ def kind_of(
     lines = list(enumerate(text.splitlines(), 1))
     content = ((number, line.strip()) for number, line in lines if line.strip() and not line.startswith("#"))
     line_number, first = next(content, lines[-1])
-    columns = set(columns_of(first)[1])
+    columns = set(csv_reader([printable(first)], strict=False).fieldnames or [])
     is_bench_json = start.startswith("{") and '"collective"' in start and '"rows"' in start
     if is_bench_json or {"bytes", "median_us"} <= columns:
         return "benchmark"
@@ -141,5 +142,5 @@ def analyze(paths: Sequence[Path], baseline_path: Path | None = None, tolerance:
     comparisons.describe(inputs.comparisons, report)
     links.describe(inputs.networks, report)
     benchmarks.describe(inputs.benchmarks, report)
-    report.findings[ordered:] = sorted(report.findings[ordered:], key=lambda finding: -finding.cost)
+    report.findings[ordered:] = sorted(merged(report.findings[ordered:]), key=lambda finding: -finding.cost)
     return report

@@ -4,12 +4,14 @@ import base64
 import html
 import re
 from collections.abc import Iterable, Mapping
+from itertools import zip_longest
 
 from .command_line import ROOT
 from .content import (
     FAILURE,
     NOTABLE_CAUSE,
     NOTABLE_OVERHEAD,
+    Answer,
     Chart,
     Finding,
     Report,
@@ -38,7 +40,7 @@ ol { list-style: none; padding: 0; }
 .finding, .healthy, .verdict { border-left: 5px solid #D55E00; background: #faf7f4; padding: .75rem 1rem;
                                margin: .75rem 0; }
 .healthy { border-color: #009E73; background: #f3faf7; }
-.verdict { border-color: #0072B2; background: #f2f7fb; font-size: 1.2rem; max-width: none; }
+.verdict { border-color: #0072B2; background: #f2f7fb; font-size: 1.1rem; max-width: none; }
 pre { font-size: .875rem; background: #f4f4f4; padding: .6rem 1rem; margin: .4rem 0 1rem;
       white-space: pre-wrap; }
 .detail, figcaption { color: #555; font-size: .875rem; }
@@ -53,6 +55,14 @@ table { border-collapse: collapse; font-size: .875rem; white-space: nowrap;
 th, td { padding: .2rem .7rem; text-align: right; border-bottom: 1px solid #e4e4e4; }
 th { white-space: normal; overflow-wrap: normal; vertical-align: bottom; }
 th:first-child, td:first-child { text-align: left; padding-left: 0; }
+.answers { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 34rem), 1fr));
+           gap: 0 2.5rem; }
+.answers h2 { margin: .5rem 0; }
+.answers .table { margin: .4rem 0; }
+.answers td { padding-block: .1rem; }
+.advised { font-weight: bold; background: #e3f4ee; }
+.uncertain { font-style: italic; color: #555; }
+.worse { background: #fbe9de; }
 summary { cursor: pointer; margin-top: 1rem; font-weight: bold; }
 """
 
@@ -69,14 +79,14 @@ def prose(text: str) -> str:
 
 def finding_html(number: int, finding: Finding) -> str:
     seconds = f"{duration(1e6 * finding.seconds)}, which is " if finding.seconds else ""
-    cost = (
+    cost = finding.cost_text or (
         "a failure"
         if finding.cost == FAILURE
         else f"costs about {seconds}{percent(finding.cost)} of the time"
     )
     return (
         f'<li class="finding"><h3>{number}. {prose(finding.title)}</h3>\n'
-        f'<p class="detail">{escaped(finding.source)} · {prose(cost)}</p>\n'
+        f'<p class="detail">{escaped(listed(finding.sources))} · {prose(cost)}</p>\n'
         f"<p><b>Evidence.</b> {prose(finding.evidence)}</p>\n"
         f"<p><b>What to try.</b> {prose(finding.advice)}</p></li>"
     )
@@ -85,7 +95,7 @@ def finding_html(number: int, finding: Finding) -> str:
 def findings_html(report: Report) -> str:
     items = [finding_html(number, finding) for number, finding in enumerate(report.findings, 1)]
     parts = ["<ol>", *items, "</ol>"] if items else []
-    sources = {finding.source for finding in report.findings} | report.traced_runs
+    sources = {name for finding in report.findings for name in finding.sources} | report.traced_runs
     sources |= {verdict.source for verdict in report.verdicts}
     if healthy := [name for name in report.names if name not in sources]:
         title = f"Nothing stands out in {listed(healthy)}." if items else NOTHING_FOUND
@@ -123,14 +133,27 @@ def settings_html(report: Report) -> str:
     return "\n".join(parts)
 
 
-def table_html(table: Table) -> str:
-    def row_html(tag: str, cells: Iterable[str]) -> str:
-        return "<tr>" + "".join(f"<{tag}>{escaped(cell)}</{tag}>" for cell in cells) + "</tr>"
+def cells_html(table: Table) -> str:
+    def row_html(tag: str, cells: Iterable[str], style: str | None = None) -> str:
+        start = f'<tr class="{style}">' if style else "<tr>"
+        return start + "".join(f"<{tag}>{escaped(cell)}</{tag}>" for cell in cells) + "</tr>"
 
-    rows = "\n".join([row_html("th", table.header), *(row_html("td", row) for row in table.rows)])
-    text = f'<div class="table"><table>\n{rows}\n</table></div>'
+    body = (row_html("td", row or (), style) for row, style in zip_longest(table.rows, table.styles))
+    rows = "\n".join([row_html("th", table.header), *body])
+    return f'<div class="table"><table>\n{rows}\n</table></div>'
+
+
+def answer_html(report: Report, answer: Answer) -> str:
+    return (
+        f"<section><h2>{escaped(report.with_source(answer.source, answer.table.title))}</h2>\n"
+        f"<p>{prose(answer.text)}</p>\n{cells_html(answer.table)}\n"
+        f'<p class="detail">{prose(answer.note)}</p></section>'
+    )
+
+
+def table_html(table: Table) -> str:
     attributes = " open" if len(table.rows) < LONG_TABLE else ""
-    return f"<details{attributes}><summary>{escaped(table.title)}</summary>{text}</details>"
+    return f"<details{attributes}><summary>{escaped(table.title)}</summary>{cells_html(table)}</details>"
 
 
 def figure_html(chart: Chart, svg: bytes) -> str:
@@ -176,6 +199,7 @@ def html_of(report: Report, pictures: Mapping[Chart, bytes]) -> str:
 <body>
 <h1>tutti report</h1>
 <p class="detail">{names}</p>
+<div class="answers">{"".join(answer_html(report, answer) for answer in report.answers)}</div>
 {verdicts_html(report)}
 <h2>Findings</h2>
 {findings_html(report)}

@@ -10,6 +10,8 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from statistics import fmean
 from typing import TextIO
 
+from .content import printable_lines
+
 LOG_INTERVAL_SECONDS = 30
 BAR_WIDTH = 20
 
@@ -97,7 +99,7 @@ class Progress:
         """Prints a line to standard output, above the bar."""
         self.clear()
         with contextlib.suppress(OSError):
-            print(text, flush=True)
+            print(printable_lines(text), flush=True)
 
     def clear(self) -> None:
         if self.has_bar:

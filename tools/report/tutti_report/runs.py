@@ -11,16 +11,21 @@ from .content import (
     COMPUTE,
     FAILURE,
     NOTABLE_OVERHEAD,
+    TOLERATED_LOSS,
     WAITING,
+    Answer,
     Bars,
     Curve,
     Finding,
     Lines,
     Point,
     Report,
+    RowStyle,
     Section,
     Table,
+    counted,
     duration,
+    listed,
     percent,
     rounded,
     size,
@@ -31,6 +36,7 @@ from .traces import TimeInSteps, Trace
 
 METRICS = "metrics.jsonl"
 MAX_POINTS = 300  # of the loss of single steps
+TOLERATED_LOSS_FACTOR = 1.1  # of the test loss of a regression
 SPAN_OVERHEAD = 60  # microseconds by which the log and the trace may differ in a step
 
 
@@ -47,7 +53,7 @@ class Epoch:
     steps: float  # that `seconds` and `sent_bytes` cover
 
 
-@dataclass
+@dataclass(eq=False)
 class Run:
     name: str
     epochs: list[Epoch] = field(default_factory=list)
@@ -195,31 +201,95 @@ def row_of(run: Run) -> list[str]:
     last = run.epochs[-1]
     return [
         run.name,
+        "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %",
+        f"{last.test_loss:.4g}",
+        rounded(run.seconds),
         f"{run.ranks:.0f}" if run.ranks else "–",
         f"{last.step:.0f}",
-        rounded(run.seconds),
         rounded(run.step_ms),
         percent(run.waiting),
         size(sum(epoch.sent_bytes for epoch in run.epochs)),
-        f"{last.test_loss:.4g}",
-        "–" if last.accuracy is None else f"{100 * last.accuracy:.2f} %",
     ]
+
+
+def table_of(title: str, runs: Sequence[Run]) -> Table:
+    header = ["run", "test accuracy", "test loss", "seconds", "ranks", "steps", "ms per step"]
+    return Table(title, [*header, "rank 0 waits", "sent by rank 0"], [row_of(run) for run in runs])
+
+
+def quality(run: Run) -> tuple[float, float]:
+    return run.epochs[-1].accuracy or 0, -run.epochs[-1].test_loss
+
+
+def deficit(run: Run, best: Run) -> str:
+    """Says how much worse the model of `run` is, or returns "" if it is about as good."""
+    own, other = run.epochs[-1], best.epochs[-1]
+    if own.accuracy is not None and other.accuracy is not None:
+        lost = round(other.accuracy - own.accuracy, 9)
+        return f"lost {100 * lost:.1f} points of test accuracy" if lost > TOLERATED_LOSS else ""
+    if own.test_loss > TOLERATED_LOSS_FACTOR * other.test_loss:
+        return f"ended with a test loss of {own.test_loss:.4g} instead of {other.test_loss:.4g}"
+    return ""
+
+
+def deficits(runs: Sequence[Run], best: Run) -> str:
+    losses = listed((f"{run.name} {deficit(run, best)}" for run in runs), 4)
+    return f"Compared with {best.name}, {losses}"
+
+
+def worse_models_finding(runs: Sequence[Run], best: Run) -> Finding:
+    efforts = (
+        f"{run.name} made {counted(run.epochs[-1].step, 'step')} in {rounded(run.seconds)} s"
+        for run in [best, *runs]
+    )
+    return Finding(
+        runs[0].name,
+        deficits(runs, best),
+        FAILURE,
+        f"The run {listed(efforts)}.",
+        "Compare the options of these runs. Fewer steps, a stronger codec or a longer period of local SGD "
+        "can make a model worse. Repeat them with another `--seed` to see how much is chance.",
+        cost_text="a worse model",
+        other_sources=[run.name for run in runs[1:]],
+    )
+
+
+def compare(runs: Sequence[Run], report: Report) -> None:
+    """Ranks the runs that have ended with a usable model, if these all classify or all do not."""
+    ended = [run for run in runs if run.ranks and math.isfinite(run.epochs[-1].test_loss)]
+    sentences = []
+    styles: dict[str, RowStyle] = {run.name: "uncertain" for run in runs if run not in ended}
+    if len(ended) > 1 and len({run.epochs[-1].accuracy is None for run in ended}) == 1:
+        best = max(ended, key=quality)
+        worse = [run for run in sorted(ended, key=quality) if deficit(run, best)]
+        fastest = min((run for run in ended if run not in worse), key=lambda run: run.seconds)
+        sentences.append(
+            f"The run {best.name} has the best model, and no run that is about as good was faster."
+            if fastest is best
+            else f"The run {fastest.name} is the fastest of those that are about as good as the best, "
+            f"{best.name}: it took {rounded(fastest.seconds)} s instead of {rounded(best.seconds)} s."
+        )
+        if worse:
+            sentences.append(f"{deficits(worse, best)}.")
+            report.findings.append(worse_models_finding(worse, best))
+        styles |= {run.name: "worse" for run in worse}
+        styles[fastest.name] = "advised"
+    elif len(ended) > 1:
+        sentences.append("The runs are not ranked, because only some of them classify.")
+    if others := [run.name for run in runs if run not in ended]:
+        sentences.append(f"Not ranked, because unfinished or diverged: {listed(others)}.")
+    table = table_of("Comparison of the runs", runs)
+    table.styles = [styles.get(run.name, "") for run in runs]
+    note = (
+        "The comparison assumes that all runs have the same test data. A model is about as good if it lacks "
+        f"at most {100 * TOLERATED_LOSS:g} point of accuracy, or in a regression has at most "
+        f"{TOLERATED_LOSS_FACTOR:g} times the loss. The seconds leave out tests and checkpoints."
+    )
+    report.answers.append(Answer("", " ".join(sentences), table, note))
 
 
 def section_of(runs: Sequence[Run]) -> Section:
-    section = Section("Training")
-    header = [
-        "run",
-        "ranks",
-        "steps",
-        "seconds",
-        "ms per step",
-        "rank 0 waits",
-        "sent by rank 0",
-        "test loss",
-        "test accuracy",
-    ]
-    section.tables.append(Table("Results", header, [row_of(run) for run in runs]))
+    section = Section("Training", tables=[table_of("Results", runs)] if len(runs) == 1 else [])
     section.notes += [f"Exchanges of {run.name}: {run.exchanges}." for run in runs if run.exchanges]
     section.charts = [
         loss_chart(runs, "Loss against steps", "step", lambda epochs: (epoch.step for epoch in epochs)),
@@ -272,6 +342,8 @@ def is_trace_of(run: Run, trace: Trace) -> bool:
 def describe(runs: Sequence[Run], traces: Sequence[Trace], report: Report) -> None:
     if with_epochs := [run for run in runs if run.epochs]:
         report.sections.append(section_of(with_epochs))
+    if len(with_epochs) > 1:
+        compare(with_epochs, report)
     for run in runs:
         # Its trace tells why the ranks wait, so the symptom is left out.
         if run.epochs and any(is_trace_of(run, trace) for trace in traces):

@@ -165,7 +165,7 @@ def parser_of(description: str | None) -> Parser:
         "--kinds",
         "LIST",
         "run these kinds of measurement, which are listed below [command if you give a COMMAND, "
-        "otherwise bench train]",
+        "otherwise bench train, and on several nodes also train-strong]",
         type=kind_list,
     )
     add(
@@ -270,6 +270,7 @@ def read_baseline(options: argparse.Namespace) -> list[Record]:
 def read_options(description: str | None) -> argparse.Namespace:
     options, command = parser_of(description).parse()
     options.command = command
+    options.has_default_kinds = not options.kinds and not options.command
     options.kinds = options.kinds or kind_list("command" if options.command else "bench train")
     if not options.launcher:
         in_slurm_job = os.environ.get("SLURM_JOB_ID") and shutil.which("srun")

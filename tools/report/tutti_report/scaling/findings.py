@@ -1,17 +1,14 @@
-"""Judges a scaling run: its findings, its verdict, and the settings to use."""
+"""Judges a scaling run: its findings and its verdict."""
 
-import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
 from statistics import median
 
 from ..content import (
     FAILURE,
     NOTABLE_OVERHEAD,
     Finding,
-    Setting,
     bit_rate,
     counted,
     duration,
@@ -23,7 +20,9 @@ from ..content import (
 from ..files import grouped
 from ..links import Cause, Network, is_crowded
 from .results import (
+    BENCH,
     PARAMETER_BYTES,
+    SELECTED,
     Gap,
     Result,
     ScalingRun,
@@ -34,14 +33,13 @@ from .results import (
     share_of_limit,
     time_at,
 )
+from .variants import is_exact, is_steady, options_of, recommended
 
 FAR_BELOW = 2  # factor between a time and what the links and the stage inside a node explain
 CLEARLY_FASTER = 1.5  # factor by which another library or algorithm must win
-WINNING_SIZES = 3  # consecutive sizes at which another algorithm must win, unless these are the large sizes
 MAX_LATENCY_SHARE = 0.1  # of the limit, for a size that says something about bandwidth
 MIN_BYTES_IN_MEMORY = 256 << 10  # such a size on one host
 MAX_SHARE = 1.2  # of the limit; a faster collective has paths that the measurement of the links has missed
-NEARLY_BEST = 0.9  # of the highest throughput
 GOOD_EFFICIENCY = 0.9  # at which the cures for poor scaling aim
 
 
@@ -74,6 +72,8 @@ def shortfall_of(run: ScalingRun, sweep: Sweep) -> Shortfall | None:
     """Even the fastest repeat of every large size must be slow, so that noise causes no finding."""
     results = large(sweep)
     last = sweep[-1]
+    if not is_steady(results):
+        return None
     if last.case.shape.hosts > 1 and last.limit and not is_latency_bound(run, last):
         explained = [(result.limit + node_time(run, result)) / result.fastest for result in results]
         if max(explained) < 1 / FAR_BELOW:
@@ -180,11 +180,12 @@ def lost_hosts_finding(run: ScalingRun, gaps: Sequence[Gap]) -> Finding:
     )
     match gaps[0].job:
         case "mtu":
+            ping = f"ping -M do -s 8972 -- {shlex.quote(names[0])}"
             where = f"between {partner} and the {hosts}" if partner else f"on the way to the {hosts}"
             title = f"Small messages pass, but large messages hang {where}: the MTU does not fit"
             advice = (
                 "Compare the MTU of the nodes (`ip link`) with that of the switch ports and tunnels between "
-                f"them. With jumbo frames, `ping -M do -s 8972 {names[0]}` must get an answer."
+                f"them. With jumbo frames, `{ping}` must get an answer."
             )
         case "unreachable":
             title = f"Other nodes cannot communicate with the {hosts}"
@@ -258,6 +259,8 @@ def poor_scaling(run: ScalingRun, workload: Workload) -> Iterator[Finding]:
     efficiency = workload.efficiency(result)
     if efficiency > 1 - NOTABLE_OVERHEAD or is_affected(run, result.hosts):
         return
+    if not is_steady([workload.base, result]):
+        return
     base = workload.base.case.shape
     evidence = (
         f"On {result.case.shape}, the throughput is {rounded(workload.speedup(result))} times that on "
@@ -266,8 +269,9 @@ def poor_scaling(run: ScalingRun, workload: Workload) -> Iterator[Finding]:
     if result.case.variant == "dense" and result.rows[0].compute_time:
         cause, advice = cause_and_cure(run, workload, result)
         evidence += f" {cause}"
-        if (choice := recommended(workload.on(result.case.shape))) is not result:
-            advice += f" The setting below has an efficiency of {percent(workload.efficiency(choice))}."
+        variants = workload.on(result.case.shape)
+        if is_steady(variants) and not is_exact(choice := recommended(variants)):
+            advice += f" With `{options_of(choice)}`, it is {percent(workload.efficiency(choice))}."
     else:
         advice = "Record a trace with `TUTTI_TRACE`, from which `tutti report` tells where the time goes."
     title = f"{workload.title.capitalize()} is poor: the efficiency on {result.case.shape} is "
@@ -275,9 +279,48 @@ def poor_scaling(run: ScalingRun, workload: Workload) -> Iterator[Finding]:
     yield Finding(run.name, title, 1 - efficiency, evidence, advice)
 
 
+def unsteady_results(run: ScalingRun) -> list[Result]:
+    """One disturbed size of a collective is not worth a word."""
+    results = [result for result in run.results if result.is_unsteady]
+    return [] if len(results) == 1 and results[0].case.kind == BENCH else results
+
+
+def spread_text(run: ScalingRun, results: Sequence[Result]) -> str:
+    """Describes the widest spread, if possible of a job that users run, on the most nodes."""
+    worst = max(
+        results,
+        key=lambda each: (
+            each.case.kind != BENCH or each.case.variant == SELECTED,
+            each.case.shape,
+            each.spread[1] / each.spread[0],
+        ),
+    )
+    case, (low, high) = worst.case, worst.spread
+    subject = f"{run.collective} of {size(case.size)}" if case.kind == BENCH else case.job
+    return (
+        f"On {case.shape}, {subject} took between {duration(low)} and {duration(high)}. The times of "
+        f"{len(results)} of {counted(len(run.results), 'measurement')} are unsteady, and no advice is drawn "
+        "from them."
+    )
+
+
+def unsteady_finding(run: ScalingRun, results: Sequence[Result]) -> Finding:
+    shapes = sorted({result.case.shape for result in results})
+    return Finding(
+        run.name,
+        f"The times on {listed(shapes)} are unsteady: the nodes or the network are busy with other work",
+        median(1 - result.spread[0] / result.spread[1] for result in results),
+        spread_text(run, results),
+        "Check that each rank has a core of its own, and that no other job uses the nodes. Then measure "
+        "again, with another `--output` and with `--repeats 3`.",
+        cost_text="makes the measurement uncertain",
+    )
+
+
 def findings_of(run: ScalingRun) -> Iterator[Finding]:
     """Yields one finding for each cause; those that name a host or a link come first."""
     failed = run.gaps_of("failed")
+    unsteady = unsteady_results(run)
     # Each faulty pair is a finding of its own.
     for gaps in grouped(run.gaps_of("lost"), lambda gap: (gap.job, gap.hosts[1:])).values():
         yield lost_hosts_finding(run, gaps)
@@ -287,6 +330,9 @@ def findings_of(run: ScalingRun) -> Iterator[Finding]:
             if jobs := [job for job in failed if cause.affects(run.hosts_of(job))]:
                 sentences.append(failure_text(jobs))
             failed = [job for job in failed if job not in jobs]
+            if results := [each for each in unsteady if len(each.hosts) > 1 and cause.affects(each.hosts)]:
+                sentences.append(spread_text(run, results))
+            unsteady = [each for each in unsteady if each not in results]
             yield replace(cause.finding, evidence=" ".join(sentences))
     if failed:
         yield Finding(
@@ -296,16 +342,14 @@ def findings_of(run: ScalingRun) -> Iterator[Finding]:
             failure_text(failed),
             "The table of what was not measured has all errors. Remove their cause, and repeat the run.",
         )
+    if unsteady:
+        yield unsteady_finding(run, unsteady)
     yield from slow_collective(run)
+    has_weak = any(workload.kind == "train-weak" for workload in run.workloads())
     for workload in run.workloads():
-        yield from poor_scaling(run, workload)
-
-
-def recommended(results: Sequence[Result]) -> Result:
-    """Returns the default, or else the plan of auto, unless another variant is clearly faster."""
-    best = max(result.throughput for result in results)
-    preferred = sorted(results, key=lambda result: result.case.variant not in ("dense", "auto"))
-    return next(result for result in preferred if result.work / result.fastest >= NEARLY_BEST * best)
+        # A fixed global batch stops scaling on any cluster, and the table of node counts shows where.
+        if not (has_weak and workload.kind == "train-strong"):
+            yield from poor_scaling(run, workload)
 
 
 def links_clause(run: ScalingRun) -> str:
@@ -377,131 +421,10 @@ def verdict_of(run: ScalingRun) -> list[str]:
     clauses += map(workload_clause, by_kind.values())
     if not sweeps:
         clauses.append("no collective was measured")
+    if unsteady := len(unsteady_results(run)):
+        clauses.append(f"the times of {counted(unsteady, 'measurement')} are unsteady")
     if failed := len(run.gaps_of("failed")):
         clauses.append(f"{counted(failed, 'job')} failed")
     if skipped := len(run.gaps_of("skipped")):
         clauses.append(f"the time budget left out {counted(skipped, 'job')}")
     return clauses
-
-
-def sites_setting(run: ScalingRun) -> Iterator[Setting]:
-    if run.network and run.network.sites and not run.has_sites:
-        cases = [
-            f"  {'|'.join(map(shlex.quote, hosts))}) export TUTTI_SITE=site{number} ;;"
-            for number, hosts in enumerate(run.network.sites, 1)
-        ]
-        yield Setting(
-            run.name,
-            f"Declare the {len(cases)} groups of nodes as sites, so that each value crosses their uplinks "
-            "only once. Put these lines into the script that starts each rank.",
-            ['case "$(hostname)" in', *cases, "esac"],
-        )
-
-
-def training_lines(options: str) -> list[str]:
-    given = dict(re.findall(r"--(sync|codec)[ =](\S+)", options))
-    setting = "+".join(filter(None, (given.get("sync", "bsp"), given.get("codec"))))
-    return [
-        f"tutti train {options}",
-        f'sync = tutti_torch.synchronize(model, optimizer, method="{setting}", steps=steps)  # PyTorch',
-        f'tutti::Synchronizer sync(world, tensors, {{.method = "{setting}", .steps = steps}});  // C++',
-    ]
-
-
-def price_of(options: str) -> tuple[str, str]:
-    """Says what these options of `tutti train` cost in convergence, and where the table is."""
-    if "--sync local" in options:
-        codec = options.partition("--codec ")[2].partition(":")[0]
-        others = (
-            "Longer periods"
-            if codec in ("", "bf16", "int8", "int4")
-            else f"Longer periods and {codec}, which that test does not cover,"
-        )
-        return (
-            "Local SGD changes the convergence. On our eight test tasks, periods of 4 and 32 steps with int4 "
-            "kept at least 33 % and 14 % of what synchronous SGD gains over a single rank. They kept the "
-            "least in a short fine-tuning run, which needs scale-rate=on. "
-            f"{others} can cost more, and a learning rate that is already high can diverge.",
-            "results.md#kinds-of-models",
-        )
-    return (
-        "Compression can change the convergence. In our test, bf16, int8 and int4 each lost less than 0.3 "
-        "percentage points of accuracy, and topk up to 1.7.",
-        "results.md#accuracy-with-compression",
-    )
-
-
-def training_setting(run: ScalingRun, workload: Workload) -> Iterator[Setting]:
-    shapes = [shape for shape in workload.shapes if len(workload.on(shape)) > 1]
-    if not shapes:
-        return
-    results = workload.on(shapes[-1])
-    simplest = results[0]
-    choice = recommended(results)
-    where = f"For {workload.title} to {shapes[-1]}, with {workload.description},"
-    if choice.case.variant == "dense":
-        others = " or ".join(result.case.variant for result in results[1:])
-        yield Setting(run.name, f"{where} keep the default, dense gradients: {others} would gain little.")
-        return
-    name = "the plan of the method auto" if choice.case.variant == "auto" else choice.case.variant
-    reason = f"{where} use {name}"
-    if choice is not simplest:
-        gain = choice.throughput / simplest.throughput
-        reason += f", which has {gain:.1f} times the throughput of {simplest.case.variant}"
-    if is_affected(run, choice.hosts):
-        reason += " on the links as they are now"
-    options = choice.rows[0].note
-    price, reference = price_of(options)
-    reason += f". {price} Compare the loss of your model with that of a dense run."
-    if choice.case.variant == "auto":
-        reason += (
-            " The plan fits only this size and step time. For another model, use the method `auto` itself, "
-            "or repeat the run with `--parameters` and `--compute`."
-        )
-    yield Setting(run.name, reason, training_lines(options), reference)
-
-
-def wins(selected: Sweep, other: Sweep) -> Iterator[tuple[Result, Result]]:
-    """Yields the results of both sweeps at the sizes where `other` is faster by more than noise explains."""
-    by_size = {result.case.size: result for result in other}
-    common = [result for result in selected if result.case.size in by_size]
-    for is_faster, group in groupby(
-        common, lambda result: CLEARLY_FASTER * by_size[result.case.size].slowest < result.fastest
-    ):
-        results = list(group)
-        if is_faster and (len(results) >= WINNING_SIZES or (len(results) > 1 and results == large(common))):
-            yield from ((result, by_size[result.case.size]) for result in results)
-
-
-def tuning_setting(run: ScalingRun) -> Iterator[Setting]:
-    selected = run.sweeps()
-    pairs = [
-        pair
-        for algorithm in run.algorithms
-        for shape, sweep in run.sweeps(algorithm).items()
-        for pair in wins(selected.get(shape, []), sweep)
-    ]
-    if not pairs or run.device != "cpu":  # `tutti tune` measures only buffers in host memory
-        return
-    slow, fast = max(pairs, key=lambda pair: (pair[0].case.shape, pair[0].time / pair[1].time))
-    shape = slow.case.shape
-    launcher = run.comments.get("launcher", "mpirun")
-    if launcher.startswith("srun"):
-        launcher += f" --nodes {shape.hosts}"
-    elif hostfile := run.comments.get("hostfile"):
-        launcher += f" --hostfile {shlex.quote(hostfile)}"
-    largest = selected[shape][-1].case.size
-    yield Setting(
-        run.name,
-        f"Tune the choice of algorithms: on {shape}, {fast.case.variant} is {slow.time / fast.time:.1f} "
-        f"times as fast at {size(slow.case.size)} as the selected algorithm. Later jobs with the same nodes "
-        "and ranks use the result.",
-        [f"{launcher} -n {shape.ranks} tutti tune --collective {run.collective} -e {largest:.0f}"],
-    )
-
-
-def settings_of(run: ScalingRun) -> Iterator[Setting]:
-    yield from sites_setting(run)
-    for workload in run.workloads():
-        yield from training_setting(run, workload)
-    yield from tuning_setting(run)

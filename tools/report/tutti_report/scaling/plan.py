@@ -64,6 +64,11 @@ def jobs_of(options: argparse.Namespace, rank_counts: Sequence[int], node_ranks:
     for kind in options.kinds:
         if kind == "bench":
             jobs += [Job(kind, "selected", ranks) for ranks in counts if ranks > 1]
+        elif kind == "train-strong" and "train-weak" in options.kinds and most > node_ranks:
+            # Within the first node, weak scaling measures the variants, and only the baseline is needed.
+            jobs += [Job(kind, "dense", ranks) for ranks in counts if ranks == node_ranks]
+            larger = [ranks for ranks in counts if ranks > node_ranks]
+            jobs += [Job(kind, variant, ranks) for ranks in larger for variant in TRAINING_VARIANTS]
         elif kind.startswith("train"):
             jobs += [Job(kind, variant, ranks) for ranks in full for variant in TRAINING_VARIANTS]
             jobs += [Job(kind, "dense", ranks) for ranks in counts if ranks not in full]

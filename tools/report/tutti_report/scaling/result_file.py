@@ -17,7 +17,7 @@ from .. import links
 from ..command_line import Failure
 from ..files import Record, csv_rows, format_comment
 from .plan import Job
-from .results import COLUMNS, GAPS, Loss, comments_in, companions_of, row_of
+from .results import COLUMNS, GAPS, Loss, comments_in, companions_of, row_of, with_text_mark
 
 
 def one_line(value: object) -> str:
@@ -155,14 +155,14 @@ class ResultFile:
         self.save()
 
     def add_gap(self, kind: str, job: Job, reason: str) -> None:
-        self.gaps.append(
-            {"kind": kind, "variant": job.name, "ranks": job.ranks, "repeat": job.repeat, "note": reason}
-        )
+        columns = {"kind": kind, "variant": job.name, "ranks": job.ranks, "repeat": job.repeat}
+        self.gaps.append({**columns, "note": with_text_mark(one_line(reason))})
         self.save()
 
     def add_lost(self, hosts: Sequence[str], loss: Loss, evidence: str) -> None:
         """`hosts` has the lost host, and then its partner if it has one."""
-        self.gaps.append({"kind": "lost", "variant": loss, "hosts": ";".join(hosts), "note": evidence})
+        names, note = with_text_mark(";".join(hosts)), with_text_mark(one_line(evidence))
+        self.gaps.append({"kind": "lost", "variant": loss, "hosts": names, "note": note})
         self.save()
 
     def save(self) -> None:

@@ -29,6 +29,8 @@ MODEL_SUFFIX = ".model.csv"
 LINKS_SUFFIX = ".links.csv"
 PARAMETER_BYTES = {"f32": 4, "bf16": 2}  # for each data type of the synthetic model
 LARGE_SIZES = 1 / 4  # of the largest size of a sweep; from there on, a size is large
+UNSTEADY_REPEATS = 2  # factor between the slowest and the fastest repeat
+UNSTEADY_CALLS = 3  # factor between the median call and the fastest ones
 
 
 # Why a run has left out a host. This is the variant of a row of the kind "lost".
@@ -80,6 +82,8 @@ class Row:
     compute_time: float
     work: float
     note: str
+    p1: float  # percentiles of the calls of a collective
+    p99: float
 
 
 @dataclass
@@ -120,6 +124,19 @@ class Result:
     @property
     def slowest(self) -> float:
         return max(row.time for row in self.rows)
+
+    @property
+    def spread(self) -> tuple[float, float]:
+        """The range of the repeats, and of their single calls from the 1st to the 99th percentile."""
+        times = [time for row in self.rows for time in (row.p1, row.time, row.p99) if time]
+        return min(times), max(times)
+
+    @property
+    def is_unsteady(self) -> bool:
+        """Whether the median says more about other load than about the job. A few slow calls do not move it,
+        and calls that beat the limit have passed a rate limiter in a burst."""
+        undisturbed = max(self.spread[0], self.limit)
+        return self.slowest > UNSTEADY_REPEATS * self.fastest or self.time > UNSTEADY_CALLS * undisturbed
 
     @property
     def library_time(self) -> float:
@@ -326,14 +343,25 @@ def positive(record: Record, key: str) -> float:
     raise ValueError(f"{key} is 0; expected more")
 
 
+def with_text_mark(text: str) -> str:
+    """Keeps a spreadsheet from taking a name or a message for a formula."""
+    return re.sub(r"^(?='*[-=+@])", "'", text)
+
+
+def without_text_mark(text: str) -> str:
+    return re.sub(r"^'(?='*[-=+@])", "", text)
+
+
 def row_of(record: Record) -> Row | Gap:
     kind = record["kind"]
     variant = record["variant"]
-    hosts = tuple(place.partition("=")[0] for place in record["hosts"].split(";") if place)
+    places = without_text_mark(record["hosts"]).split(";")
+    hosts = tuple(place if kind in GAPS else place.partition("=")[0] for place in places if place)
     if kind == "lost" and not hosts:
         raise ValueError("hosts is empty; expected the name of the lost node")
     if kind in GAPS:
-        return Gap(kind, variant.strip(), int(optional_number(record, "ranks") or 0), hosts, record["note"])
+        ranks = int(optional_number(record, "ranks") or 0)
+        return Gap(kind, variant.strip(), ranks, hosts, without_text_mark(record["note"]))
     if kind not in (BENCH, *WORKLOADS):
         raise ValueError(f"kind is {kind!r}; expected one of {', '.join((BENCH, *WORKLOADS, *GAPS))}")
     if kind.startswith("train") and not variant:
@@ -354,6 +382,8 @@ def row_of(record: Record) -> Row | Gap:
         compute_time=optional_number(record, "compute_us") or 0,
         work=1 if kind == BENCH else positive(record, "work"),
         note=record["note"],
+        p1=optional_number(record, "p1_us") or 0,
+        p99=optional_number(record, "p99_us") or 0,
     )
 
 

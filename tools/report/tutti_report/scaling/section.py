@@ -1,7 +1,7 @@
 """The plots and tables of a scaling run."""
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from statistics import median
 
@@ -20,15 +20,16 @@ from ..content import (
     counted,
     duration,
     percent,
-    rounded,
     size,
 )
+from .axis import Axis
 from .baseline import Baseline, compare
-from .findings import findings_of, settings_of, verdict_of
+from .findings import findings_of, verdict_of
+from .model_fit import misfit, workload_misfit
+from .node_count import answers_of
 from .results import (
     SELECTED,
     TRAINING_VARIANTS,
-    Result,
     ScalingRun,
     Shape,
     Sweep,
@@ -39,33 +40,12 @@ from .results import (
     share_of_limit,
     time_at,
 )
+from .settings import settings_of
 
-MODEL_TOLERANCE = 1.5  # factor between a measured time and the model's
 ABOVE_LIMIT = 1.05  # factor from which a point is visibly above the limit
 GRAY = -1
 LIBRARY_COLOR = 6
 UNKNOWN = "–"
-
-
-class Axis:
-    """Counts hosts, or ranks if all shapes have the same number of hosts."""
-
-    def __init__(self, shapes: Iterable[Shape]) -> None:
-        self.shapes = axis_of(shapes)
-        self.label = "nodes" if len({shape.hosts for shape in self.shapes}) > 1 else "ranks"
-
-    def x(self, shape: Shape) -> int:
-        return shape.hosts if self.label == "nodes" else shape.ranks
-
-    def points(self, values: dict[Shape, float]) -> list[tuple[float, float]]:
-        return [(self.x(shape), values[shape]) for shape in self.shapes if values.get(shape)]
-
-    def chart(
-        self, title: str, unit: str, curves: list[Curve], caption: str, scale: Scale = "from zero"
-    ) -> Lines:
-        return Lines(
-            title, self.label, unit, [each for each in curves if each.points], "ranks", scale, caption
-        )
 
 
 def bandwidth_curve(run: ScalingRun, sweep: Sweep, label: str, color: int) -> Curve:
@@ -325,20 +305,6 @@ def workload_section(workload: Workload) -> Section:
     return section
 
 
-def misfit(run: ScalingRun, axis: Axis, pairs: Sequence[tuple[Result, float]]) -> str:
-    """Says why the predictions on `axis` are not to be trusted, or returns an empty string. `pairs` has
-    measurements with their predicted times."""
-    if not run.results:
-        return ""
-    checks = [(result, result.time / time) for result, time in pairs if axis.x(result.case.shape) > 1]
-    if not checks:
-        return f"no measurement on several {axis.label} confirms the model"
-    result, ratio = max(checks, key=lambda check: max(check[1], 1 / check[1]))
-    if 1 / MODEL_TOLERANCE <= ratio <= MODEL_TOLERANCE:
-        return ""
-    return f"on {result.case.shape}, the measured time is {rounded(ratio)} times the model's"
-
-
 def collective_prediction(run: ScalingRun, predicted: dict[Shape, Sweep]) -> Lines | str:
     """Returns the plot, or the reason why there is none."""
     axis = Axis([shape for shape in predicted if shape.hosts > 1] or predicted)
@@ -365,16 +331,14 @@ def workload_prediction(run: ScalingRun, predicted: Workload) -> Lines | str:
     by_case = {result.case: result for result in run.results}
     same = (each for each in run.workloads() if (each.kind, each.size) == (predicted.kind, predicted.size))
     reference = next(same, predicted)
-    pairs = []
     curves = []
     for variant, results in predicted.variants.items():
         measured = {shape: by_case[each.case] for shape, each in results.items() if each.case in by_case}
-        pairs += [(each, results[shape].time) for shape, each in measured.items()]
         values = {shape: 100 * reference.efficiency(each) for shape, each in measured.items()}
         curves.append(Curve(variant, axis.points(values), color_of(variant, predicted)))
         values = {shape: 100 * reference.efficiency(each) for shape, each in results.items()}
         curves.append(Curve(f"{variant}, model", axis.points(values), color_of(variant, predicted), "model"))
-    if reason := misfit(run, axis, pairs):
+    if reason := workload_misfit(run, predicted):
         return f"{predicted.title.capitalize()} is not predicted: {reason}."
     caption = f"With {reference.description}. Dashed lines are a model, not a measurement."
     return axis.chart(f"Predicted {predicted.title}", "efficiency, %", curves, caption)
@@ -411,6 +375,7 @@ def describe(
     for run in runs:
         clauses = verdict_of(run)
         sections = list(sections_of(run, benchmarks))
+        report.answers += answers_of(run)
         report.findings += findings_of(run)
         report.settings += settings_of(run)
         if baseline:

@@ -11,10 +11,11 @@ Put a LIST in quotes, as in --ranks "2 4 8". Defaults are shown in brackets. Exa
 
 import argparse
 import os
+import shlex
 import time
 from collections.abc import Sequence
 
-from ..command_line import ROOT, Failure, Stopped, warn
+from ..command_line import ROOT, Failure, Stopped, as_argument, warn
 from ..content import counted, listed, size
 from ..jobs import Runner, json_in
 from ..progress import Progress, duration
@@ -227,11 +228,12 @@ def write_report(experiment: Experiment) -> bool:
         prediction.write(experiment, REPORT_SECONDS / 3 + unused_seconds)
     except Failure as failure:
         warn(f"the report will have no predictions, since {failure}")
+    page = csv.with_suffix(".html" if csv.suffix != ".html" else ".html.html")
     result = experiment.runner.run(
         [
-            *(ROOT / "tools/report/tutti-report", csv),
-            *("--output", csv.with_suffix(".html") if csv.suffix != ".html" else f"{csv}.html"),
-            *(["--baseline", options.baseline] if options.baseline else []),
+            *(ROOT / "tools/report/tutti-report", as_argument(csv)),
+            *("--output", as_argument(page)),
+            *(["--baseline", as_argument(options.baseline)] if options.baseline else []),
             *(["--tolerance", options.tolerance] if options.tolerance else []),
         ],
         timeout=UNPLANNED_SECONDS,
@@ -240,7 +242,8 @@ def write_report(experiment: Experiment) -> bool:
     if result.status not in (0, EXIT_WORSE):
         if options.baseline:
             raise Failure(f"all results are in '{csv}', but the report that compares them has failed")
-        warn(f"all results are in '{csv}', but there is no page; `tutti report {csv}` tries again")
+        command = shlex.join(["tutti", "report", as_argument(csv)])
+        warn(f"all results are in '{csv}', but there is no page; `{command}` tries again")
     return result.status == EXIT_WORSE
 
 
@@ -250,6 +253,8 @@ def main() -> int:
     runner = Runner(progress)
     results = ResultFile(options.output, options.link_rate or "")
     cluster = Cluster(options, runner, results.folder.absolute())
+    if options.has_default_kinds and len(cluster.hosts) > 1:
+        options.kinds.append("train-strong")
     if not cluster.hosts and not options.ranks:
         options.ranks = doubling_to(local_slots(options, runner))
     user_command.check_work(options, cluster.rank_counts()[-1])
