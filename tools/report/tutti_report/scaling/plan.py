@@ -16,6 +16,7 @@ LAYERS = 64  # of the model of these jobs, as in src/bench/synthetic_model.cpp
 
 # How long a job of `tutti bench` measures: by default, and the range that a time budget can give it.
 DEFAULT_SECONDS, MIN_SECONDS, MAX_SECONDS = 8.0, 1.0, 60.0
+DEFAULT_TOTAL_SECONDS = 29 * 60  # without a budget, jobs are shortened to fit one repeat into half an hour
 LINKS_SHARE = 8  # the links get as much time as this many other jobs
 MARGIN = 1.25  # for allocating buffers, for a last sample, and for starts that are slower than the first
 # The timeout of a job whose time the plan does not know, because the user has chosen its work.
@@ -103,12 +104,15 @@ class Timetable:
         starts = (len(jobs) + len({job.ranks for job in jobs})) * start_seconds
         shares = sum(map(share_of, jobs))
         self.unit = DEFAULT_SECONDS
-        if budget is not None and shares:
-            fitting = ((budget - REPORT_SECONDS) / MARGIN - starts) / shares
-            has_commands = not all(map(share_of, jobs))  # which get the rest of the time
+        if shares:
+            repeats = len({job.repeat for job in jobs})
+            total = DEFAULT_TOTAL_SECONDS * repeats if budget is None else budget
+            fitting = ((total - REPORT_SECONDS) / MARGIN - starts) / shares
+            # Commands get the rest of the time.
+            may_grow = budget is not None and all(map(share_of, jobs))
             # Where starts are slow, a few sound measurements are worth more than many short ones.
             shortest = max(MIN_SECONDS, min(start_seconds, DEFAULT_SECONDS) / 2)
-            self.unit = min(max(fitting, shortest), DEFAULT_SECONDS if has_commands else MAX_SECONDS)
+            self.unit = min(max(fitting, shortest), MAX_SECONDS if may_grow else DEFAULT_SECONDS)
         self.total_seconds = MARGIN * (starts + shares * self.unit) + REPORT_SECONDS
         self.budget = budget
         self.least_seconds = min(map(self.expected, jobs), default=-math.inf) + REPORT_SECONDS
