@@ -18,6 +18,11 @@ namespace tutti::base {
 /// A JSON value: null, a boolean, a number, a string, an array or an object. Objects keep the order in which
 /// their keys were added. Only json.cpp knows the library that reads and writes the text.
 ///
+/// This class exists to keep the build short. With nlohmann::ordered_json in its place, each of 15 unity
+/// files would instantiate that library again, for 4 to 10 s of CPU time (GCC 16). By an estimate from a
+/// sample of files, that makes the build of scripts/demo about 7 % slower. Precompiling the library's header
+/// does not help, because the time goes into its templates.
+///
 /// Braces make arrays and objects: {1, 2} is an array, {{"a", 1}, {"b", 2}} is an object, because each of its
 /// elements is a pair that begins with a string.
 class Json {
