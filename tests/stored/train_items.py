@@ -32,9 +32,28 @@ def write_table():
     Path("table.csv").write_text("\n".join(lines) + "\n")
 
 
+def rows_of(labels):
+    return "".join(
+        f"{i * 37 % 101},{i * 59 % 103},{i % len(labels)}.5,{labels[i % len(labels)]}\n" for i in range(60)
+    )
+
+
+# Files that a release could read in another way than a later one does by default.
+PROSE = "“Über” the cafe\u0301—it’s near.\r\nA dog\u00a0runs; über a café, the dog’s way.\r\n" * 12
+FILES = {
+    "windows-1252.csv": ("größe,y,z,drink\n" + rows_of(["café", "thé"])).encode("cp1252"),
+    "none.csv": ("x,y,z,disorder\n" + rows_of(["Apnea", "None", "Insomnia"])).encode(),
+    "wavelengths.csv": ("400,402,404,class\n" + rows_of(["apple", "pear"])).encode(),
+    "prose.txt": PROSE.encode(),
+}
+
+
 def write_train(item):
     if "table.csv" in item.args:
         write_table()
+    for name, content in FILES.items():
+        if name in item.args:
+            Path(name).write_bytes(content)
     steps = f"--steps {item.until} --checkpoint-interval {item.at} --keep 9"
     train(f"--ranks {item.ranks} {item.args} {steps} --output-dir whole")
     Path("run").mkdir()
@@ -51,6 +70,8 @@ def read_train(item):
         cells = [cell for row in rows[:12] for cell in row]
         more["note"] = [float(cell) for cell in cells if re.fullmatch(r"-?\d*\.\d+(e-?\d+)?", cell)]
         assert more["note"], f"there are no predictions in {rows}"
+        if item.predict in FILES:
+            more["names"] = [*model.names, *rows[0], f"{len(rows)} rows"]
     train(f"--ranks {item.resume_ranks or item.ranks} --resume run --output-dir run --log-steps")
     outcome = continued("run", model.weights)
     outcome["step"].append(records_in("run/metrics.jsonl")[-1]["steps"])
