@@ -22,6 +22,7 @@ dependencies:
   - libcurl
   - xxhash
   - zlib
+  - libutf8proc
   # For scripts/run-mpi and `tutti report`
   - procps-ng
   - python>=3.10

@@ -8,11 +8,14 @@
 #include <algorithm>
 #include <csignal>
 #include <map>
+#include <sstream>
 #include <variant>
 
 #include "base/error.hpp"
 #include "base/options.hpp"
 #include "base/spelling.hpp"
+#include "data/limits.hpp"
+#include "data/text.hpp"
 #include "tools/help.hpp"
 #include "tools/launch.hpp"
 #include "tutti/version.hpp"
@@ -138,7 +141,14 @@ void refuse_rest(const std::vector<std::string>& rest, const Command* command) {
 class OptionFile : public CLI::ConfigTOML {
  public:
   std::vector<CLI::ConfigItem> from_config(std::istream& input) const override {
-    std::vector<CLI::ConfigItem> entries = CLI::ConfigTOML::from_config(input);
+    std::string bytes(data::max_option_file_bytes + 1, '\0');
+    input.read(bytes.data(), std::ssize(bytes));
+    bytes.resize(static_cast<std::size_t>(input.gcount()));
+    base::require(bytes.size() <= data::max_option_file_bytes,
+                  "--config: the file has more than {} bytes, which is too long for a file of options",
+                  data::max_option_file_bytes);
+    std::istringstream text(data::to_text(std::move(bytes), "the file of --config,"));
+    std::vector<CLI::ConfigItem> entries = CLI::ConfigTOML::from_config(text);
     for (const CLI::ConfigItem& entry : entries) {
       if (entry.name.empty() || (entry.name.starts_with('-') && entry.name != "--"))
         base::fail<UsageError>(

@@ -25,6 +25,7 @@ struct PredictArguments {
   std::string run = "latest";
   std::string data;
   std::string output;
+  data::FileOptions file;
 };
 
 train::TrainedModel load(const std::string& run) {
@@ -78,7 +79,7 @@ int predict(const PredictArguments& options) {
   if (options.data.empty()) throw UsageError("--data needs a file with new inputs: --data FILE");
   train::TrainedModel model = load(options.run);
   const data::Format& format = model.format();
-  const data::Inputs inputs = data::read_inputs(options.data, format);
+  const data::Inputs inputs = data::read_inputs(options.data, format, options.file);
   const std::vector<float> outputs = model.predict(inputs.x);
   std::string text = header_of(format);
   for (std::size_t row = 0; row < inputs.rows.size(); ++row)
@@ -102,6 +103,10 @@ Subcommand describe_predict() {
        "Load the model from this run directory or checkpoint file. The default is the latest run"},
       {"--data", &options->data, "FILE",
        "Read the new inputs from this file, which has the same columns as the training data"},
+      {"--header", &options->file.header, "LINE",
+       "The line of that file that names the columns, or none. By default, tutti looks for their names"},
+      {"--encoding", &options->file.encoding, "NAME",
+       "The encoding of that file. The default is UTF-8, or else that of the training data"},
       {"--output", &options->output, "FILE",
        "Write the predictions to this file instead of standard output"}};
   predict_command.notes =

@@ -345,6 +345,7 @@ def test_build_with_the_newest_clang(tmp_path):
         "eigen=3.4",
         "fmt",
         "libhwy",
+        "libutf8proc",
         "nlohmann_json",
         "openssl",
         "xxhash",

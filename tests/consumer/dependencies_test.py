@@ -32,7 +32,15 @@ def configure(source, *options, succeeds=True):
 def test_the_program_links_only_what_debian_conda_forge_and_spack_have():
     of_the_compiler = {"c", "dl", "gcc_s", "m", "pthread", "rt", "stdc++"}
     linked = set(re.findall(r"NEEDED.*\[lib(.*?)\.so", run("readelf", "--dynamic", TUTTI)))
-    assert "z" in linked and linked - of_the_compiler <= {"crypto", "fmt", "hwy", "iconv", "ssl", "z"}
+    assert "z" in linked and linked - of_the_compiler <= {
+        "crypto",
+        "fmt",
+        "hwy",
+        "iconv",
+        "ssl",
+        "utf8proc",
+        "z",
+    }
 
 
 def test_what_glibc_2_28_lacks_is_used_only_behind_a_check():

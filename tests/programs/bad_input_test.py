@@ -20,6 +20,13 @@ CASES = [
     ),
     ("train --config abc.toml", "--config abc.toml: --steps: expected a whole number"),
     ("train --config dashes.toml", "has no option's name; expected COMMAND.OPTION=VALUE"),
+    ("train --config marked.toml", "--config marked.toml: --steps: expected a whole number"),
+    ("train --config wide.toml", "--config wide.toml: --steps: expected a whole number"),
+    (
+        "train --config latin.toml",
+        "--config, line 2: byte 0xe9 is not valid in UTF-8; save the file as UTF-8",
+    ),
+    ("train --config /dev/zero", "too long for a file of options"),
     ("train --config none.toml", "--config: cannot read the file 'none.toml'"),
     ("explain", "choose what to explain: --algorithm NAME"),
     ("", "name a command"),
@@ -79,6 +86,9 @@ CASES = [
 
 FILES = {
     "abc.toml": b"train.steps=abc\n",
+    "marked.toml": "train.steps=abc\r\n".encode("utf-8-sig"),
+    "wide.toml": "train.steps=abc\r\n".encode("utf-16"),
+    "latin.toml": "train.steps=7\ntrain.label=café\n".encode("cp1252"),
     "dashes.toml": b"--epochs=3\n",
     "cut.csv.gz": (ROOT / "tools/data/digits.csv.gz").read_bytes()[:20000],
     "infinite.csv": b"1,2,0\n2,inf,1\n3,4,1\n",

@@ -11,6 +11,7 @@
 #include "base/named_options.hpp"
 #include "base/options.hpp"
 #include "data/dataset.hpp"
+#include "data/limits.hpp"
 #include "data/order.hpp"
 #include "data/text.hpp"
 #include "data/words.hpp"
@@ -20,7 +21,6 @@ namespace {
 
 constexpr std::string_view text_prefix = "text:";
 constexpr std::string_view words_prefix = "words:";
-constexpr std::size_t max_alphabet_size = 1000;
 
 /// Calls each(character) for every character of a text in UTF-8.
 template <class Each>
@@ -47,8 +47,12 @@ std::string fortunes_folder() {
 }
 
 /// Returns the text of a file, or of all files of the package fortunes.
-std::string read_text(const std::string& file) {
-  if (file != "fortunes") return to_utf8(read_file(file), fmt::format("'{}'", file)).content;
+std::string read_text(const std::string& file, const SourceOptions& options) {
+  const auto read = [&](const std::string& path) {
+    return to_text(read_file(path, options.max_bytes, [](std::string_view) { return memory_per_text_byte; }),
+                   fmt::format("'{}'", path), options.reading.encoding, options.reading.normalize);
+  };
+  if (file != "fortunes") return read(file);
   std::vector<std::string> paths;
   for (const auto& entry : std::filesystem::directory_iterator(fortunes_folder())) {
     // Other files are indices (.dat), and links to texts (.u8).
@@ -56,7 +60,7 @@ std::string read_text(const std::string& file) {
   }
   std::ranges::sort(paths);
   std::string all;
-  for (const std::string& path : paths) all += to_utf8(read_file(path), fmt::format("'{}'", path)).content;
+  for (const std::string& path : paths) all += read(path);
   return all;
 }
 
@@ -109,8 +113,9 @@ std::optional<TextSource> text_source(std::string_view source) {
 Split load_text(const SourceOptions& options) {
   const TextSource source = *text_source(options.source);
   const auto& [file, length, words] = source;
-  const std::string text = read_text(file);
-  const auto [vocabulary, numbers] = words ? number_words(words_of(text)) : number_characters(text, file);
+  const std::string text = read_text(file, options);
+  const auto [vocabulary, numbers] =
+      words ? number_words(words_of(text, options.reading.normalize)) : number_characters(text, file);
   const std::vector<std::size_t> starts = starts_of(source, numbers);
   const std::string_view unit = words ? "words" : "characters";
   base::require(
@@ -129,7 +134,8 @@ Split load_text(const SourceOptions& options) {
                   .mean = std::vector<double>(length, 0),
                   .scale = std::vector<double>(length, 1),
                   .labels_per_sample = words ? 1 : length,
-                  .words = words};
+                  .words = words,
+                  .reading = options.reading};
   std::iota(split.format.features.begin(), split.format.features.end(), std::size_t{0});
 
   const auto order = permutation(starts.size(), options.split_seed, 0);
@@ -156,15 +162,14 @@ Split load_text(const SourceOptions& options) {
   return split;
 }
 
-Inputs text_inputs(std::string content, const Format& format, const std::string& what) {
-  const std::string text = to_utf8(std::move(content), what).content;
+Inputs text_inputs(std::string_view text, const Format& format, const std::string& what) {
   Inputs inputs;
   for_each_character(text, [&](std::string_view character) {
     const auto found = std::ranges::lower_bound(format.classes, character);
-    base::require(
-        found != format.classes.end() && *found == character,
-        "{} line {}: the model does not know the character {:?}, which its training data do not contain",
-        what, 1 + std::count(text.data(), character.data(), '\n'), character);
+    if (found == format.classes.end() || *found != character)
+      base::fail<InvalidArgument>(
+          "{} line {}: the model does not know the character {:?}, which its training data do not contain",
+          what, 1 + std::count(text.data(), character.data(), '\n'), character);
     inputs.x.push_back(static_cast<float>(found - format.classes.begin()));
     inputs.rows.push_back(inputs.x.size());
   });

@@ -9,6 +9,7 @@
 #include <limits>
 #include <map>
 #include <optional>
+#include <ranges>
 #include <span>
 #include <string_view>
 #include <unordered_set>
@@ -17,6 +18,7 @@
 #include "base/error.hpp"
 #include "base/named_options.hpp"
 #include "base/spelling.hpp"
+#include "data/limits.hpp"
 #include "data/text.hpp"
 
 namespace tutti::data {
@@ -28,7 +30,7 @@ using Columns = std::vector<std::size_t>;
 constexpr std::string_view ignore_none = "none";
 
 /// Each category costs a feature, and beyond this number the strings are more likely dates or identifiers.
-constexpr std::size_t max_categories = 100;
+constexpr std::size_t max_detected_categories = 100;
 /// The same for a column that has mostly numbers, such as 0, 1, 2 and 3+.
 constexpr std::size_t max_numeric_categories = 20;
 
@@ -122,7 +124,8 @@ ColumnType type_of(const Table& table, std::size_t c) {
     return is_row_id(table, c) ? ColumnType::row_numbers : ColumnType::numeric;
   const ColumnProfile found = profile_of(column);
   const std::size_t values = found.numbers + found.strings;
-  const bool has_few_values = found.distinct <= std::clamp<std::size_t>(values / 2, 2, max_categories);
+  const bool has_few_values =
+      found.distinct <= std::clamp<std::size_t>(values / 2, 2, max_detected_categories);
   // In a mostly numeric column, rare strings are typos and a few repeated ones mark missing values. Many
   // distinct strings suggest identifiers, such as alphanumeric ticket numbers.
   const bool has_stray_strings =
@@ -133,13 +136,37 @@ ColumnType type_of(const Table& table, std::size_t c) {
   return is_ordinal ? ColumnType::categorical : ColumnType::numeric;
 }
 
+/// Returns whether a string has a single number and no word before it, as 45%, $5, 12 kg and 1,234,567 do.
+bool is_like_number(std::string_view text) {
+  constexpr std::string_view digits = "0123456789";
+  const std::size_t begin = std::min(text.find_first_of(digits), text.size());
+  const auto is_letter = [](char c) { return std::isalpha(static_cast<unsigned char>(c)) != 0; };
+  if (begin == text.size() || std::ranges::any_of(text.substr(0, begin), is_letter)) return false;
+  const std::size_t unit = text.find_first_not_of("0123456789.,' \u00a0\u202f", begin);
+  return text.find_first_of(digits, unit) == std::string_view::npos;
+}
+
+/// Advice for a column whose strings may all be numbers; otherwise empty.
+std::string_view units_advice(const Column& column) {
+  const bool like_numbers = column.cells(CellKind::text).count > 0 &&
+                            std::ranges::all_of(column.strings, [](const std::string& text) {
+                              return text.empty() || is_like_number(text);
+                            });
+  return like_numbers ? " (if they are numbers, remove units and thousands separators)" : "";
+}
+
 std::string describe_free_text(const Column& column) {
-  const std::string& example = column.cells(CellKind::text).first;
-  const bool like_number =
-      example.find_first_not_of("0123456789.,' %$", example.starts_with('-') ? 1 : 0) == std::string::npos;
-  return fmt::format("{} has {} different values such as '{}'{}", column.title, profile_of(column).distinct,
-                     shown(example),
-                     like_number ? " (if they are numbers, remove units and thousands separators)" : "");
+  const std::size_t distinct = profile_of(column).distinct;
+  const std::string_view units = units_advice(column);
+  const bool may_keep = units.empty() && distinct <= max_categories && 2 * distinct <= column.values.size();
+  return fmt::format("{} has {} different values such as '{}'{}", column.title, distinct,
+                     shown(column.cells(CellKind::text).first),
+                     may_keep ? " (--categorical keeps it)" : units);
+}
+
+/// A name in the form in which options are compared with the header.
+std::string comparable(const std::string& name) {
+  return lower_case(normalized(name), Letters::all);
 }
 
 /// Returns the column that an option such as --label names: by its name, or by its number from 1. Returns
@@ -149,32 +176,62 @@ std::optional<std::size_t> find_column(const Table& table, const std::string& te
   const std::vector<std::string> names = table.names();
   const auto exactly = std::ranges::count(names, text);
   base::require(exactly <= 1, "{}: {} columns are named '{}'; give {} the number of the column, from 1",
-                table.file, exactly, text, flag);
+                table.file, exactly, shown(text), flag);
   // A number means what it does in messages, even if pandas has named the columns 0, 1, 2.
   if (std::size_t number = 0; base::read_number(text, number) && number >= 1 && number <= names.size())
     return number - 1;
+  const std::string wanted = comparable(text);
   for (std::size_t c = 0; c < names.size(); ++c) {
-    if (exactly == 1 ? names[c] == text : lower_case(names[c]) == lower_case(text)) return c;
+    if (exactly == 1 ? names[c] == text : comparable(names[c]) == wanted) return c;
   }
   if (std::ranges::count(keywords, text) > 0) return std::nullopt;
+  const std::vector<std::string> shown_names = table.shown_names();
+  std::vector<std::string_view> forms = keywords;
+  if (table.has_names()) forms.insert(forms.begin(), "the name of a column");
   base::fail<InvalidArgument>(
-      "{}: {} '{}': expected {}{} or a number from 1 to {}{}", table.file, flag, text,
-      table.has_names() ? "the name of a column, " : "", fmt::join(keywords, ", "), names.size(),
-      table.has_names() ? base::suggestion(text, std::vector<std::string_view>(names.begin(), names.end()))
-                        : "");
+      "{}: {} '{}': expected {}{}a number from 1 to {}{}", table.file, flag, shown(text),
+      fmt::join(forms, ", "), forms.empty() ? "" : " or ", names.size(),
+      table.has_names()
+          ? base::suggestion(text, std::vector<std::string_view>(shown_names.begin(), shown_names.end()))
+          : "");
 }
 
-/// The type of each column, after --ignore.
-std::vector<ColumnType> column_types(const Table& table, std::string_view ignore) {
+/// find_column() for each part of a list. A list that is the name of a column, such as "height, cm", is one
+/// part.
+std::vector<std::optional<std::size_t>> find_columns(const Table& table, const std::string& list,
+                                                     std::string_view flag,
+                                                     const std::vector<std::string_view>& keywords) {
+  if (list.empty()) return {};
+  if (std::ranges::contains(table.names(), comparable(list), comparable))
+    return {find_column(table, list, flag, keywords)};
+  std::vector<std::optional<std::size_t>> columns;
+  for (const auto part : std::views::split(list, ',')) {
+    if (!part.empty())
+      columns.push_back(find_column(table, std::string(part.begin(), part.end()), flag, keywords));
+  }
+  return columns;
+}
+
+/// The type of each column, after --categorical and --ignore.
+std::vector<ColumnType> column_types(const Table& table, const std::string& ignore,
+                                     const std::string& categorical) {
   std::vector<ColumnType> types(table.columns.size());
   for (std::size_t c = 0; c < types.size(); ++c) types[c] = type_of(table, c);
   bool keep_row_numbers = false;
-  while (!ignore.empty()) {
-    const std::string part(ignore.substr(0, ignore.find(',')));
-    ignore.remove_prefix(std::min(part.size() + 1, ignore.size()));
-    const auto column = find_column(table, part, "--ignore", {ignore_none});
+  for (const auto column : find_columns(table, ignore, "--ignore", {ignore_none})) {
     if (column) types[*column] = ColumnType::ignored;
     keep_row_numbers = keep_row_numbers || !column;
+  }
+  for (const auto found : find_columns(table, categorical, "--categorical", {})) {
+    const std::size_t c = found.value_or(0);
+    const Column& column = table.columns[c];
+    base::require(types[c] != ColumnType::ignored, "{}: --categorical and --ignore both name {}", table.file,
+                  column.title);
+    const std::size_t distinct = profile_of(column).distinct;
+    base::require(distinct <= max_categories,
+                  "{}: {} has {} different values, but the limit of --categorical is {}", table.file,
+                  column.title, distinct, max_categories);
+    types[c] = ColumnType::categorical;
   }
   // If nothing else is left besides the label, the row numbers must be the feature.
   if (keep_row_numbers || std::ranges::count_if(types, has_content) < 2)
@@ -216,23 +273,26 @@ Label label_of(const Column& column, std::size_t row) {
 
 /// Whether to compare a label case-insensitively. Short labels may be symbols, such as letters or chemical
 /// elements, so they keep their case unless the column has only yes/no answers.
-bool ignores_case(const std::string& lower, const std::map<std::string, std::vector<Label>>& all) {
+bool ignores_case(const std::string& lower, Letters kind,
+                  const std::map<std::string, std::vector<Label>>& all) {
   constexpr std::array<std::string_view, 8> answers{"yes", "no", "y", "n", "true", "false", "t", "f"};
   const auto is_answer = [&](const auto& spellings) {
     return std::ranges::find(answers, spellings.first) != answers.end();
   };
-  return lower.size() > 2 || (all.size() == 2 && std::ranges::all_of(all, is_answer));
+  const auto letters = std::ranges::count_if(lower, [](char c) { return (c & 0xc0) != 0x80; });
+  return (kind == Letters::all ? letters : std::ssize(lower)) > 2 ||
+         (all.size() == 2 && std::ranges::all_of(all, is_answer));
 }
 
 /// The rows of each label.
 using RowsByLabel = std::map<Label, std::vector<std::size_t>>;
 
 /// Joins labels that are spellings of the same one, and notes it. The most frequent spelling remains.
-void join_spellings(RowsByLabel& found, std::vector<std::string>& notes) {
+void join_spellings(RowsByLabel& found, Letters letters, std::vector<std::string>& notes) {
   std::map<std::string, std::vector<Label>> words;  // by lower-case spelling
   std::map<double, std::vector<Label>> numbers;
   for (const auto& [label, members] : found) {
-    if (std::isinf(label.first)) words[lower_case(label.second)].push_back(label);
+    if (std::isinf(label.first)) words[lower_case(label.second, letters)].push_back(label);
     if (!std::isinf(label.first)) numbers[label.first].push_back(label);
   }
   const auto join = [&](const std::vector<Label>& spellings, const Label& kept) {
@@ -247,7 +307,7 @@ void join_spellings(RowsByLabel& found, std::vector<std::string>& notes) {
     notes.push_back(fmt::format("read {} as one class", fmt::join(names, " and ")));
   };
   for (const auto& [lower, spellings] : words) {
-    if (spellings.size() < 2 || !ignores_case(lower, words)) continue;
+    if (spellings.size() < 2 || !ignores_case(lower, letters, words)) continue;
     join(spellings,
          *std::ranges::max_element(spellings, {}, [&](const Label& label) { return found[label].size(); }));
   }
@@ -279,14 +339,17 @@ void refuse_outlier(const Table& table, const Column& column, std::size_t rows, 
 /// Throws if the first row may be a header that was not recognized, whose label would become a class.
 void refuse_header_as_class(const Table& table, const Column& label, const RowsByLabel& found) {
   const auto first = found.find(label_of(label, 0));
-  const auto lacks_number = [](const Column& column) { return std::isnan(column.values[0]); };
-  const bool first_label_is_unique = first != found.end() && first->second.size() <= 1;
-  if (table.has_names() || !first_label_is_unique || !std::ranges::all_of(table.columns, lacks_number))
+  if (table.reading.header != "auto" || first == found.end() || first->second.size() > 1 ||
+      !std::isinf(first->first.first))
     return;
+  const auto lacks_number = [](const Column& column) { return std::isnan(column.values[0]); };
+  if (table.has_names() && !std::ranges::all_of(table.columns, lacks_number)) return;
   base::fail<InvalidArgument>(
-      "{} line {} {}: no other row has the label '{}'; if this line is the header, give the columns names "
-      "that are not among their values, and otherwise add a header",
-      table.file, table.lines[0], label.title, shown(label.string(0)));
+      "{0} line {1} {2}: no other row has the label '{3}'; if this line is the header, pass --header {1}, "
+      "and "
+      "otherwise --header {4}",
+      table.file, table.lines[0], label.title, shown(label.string(0)),
+      table.has_names() ? "with the line of the header" : "none");
 }
 
 std::string_view label_advice(const Table& table) {
@@ -307,7 +370,7 @@ void check_class_count(const Table& table, const Column& column, std::size_t row
   // Classes are numbered almost without gaps, unlike prices.
   const double range = found.rbegin()->first.first - found.begin()->first.first;
   const bool scattered =
-      numbers && found.size() > max_categories && range > 2 * static_cast<double>(found.size());
+      numbers && found.size() > max_detected_categories && range > 2 * static_cast<double>(found.size());
   const bool too_rare = found.size() > 2 && found.size() * (many ? 4 : 2) > rows;
   base::require(!scattered && !too_rare,
                 "{}: {} has {} different values in {} rows, which are too many for classes; {}{}", table.file,
@@ -319,8 +382,9 @@ void check_class_count(const Table& table, const Column& column, std::size_t row
 
 }  // namespace
 
-UsedColumns choose_columns(const Table& table, const std::string& label, const std::string& ignore) {
-  const std::vector<ColumnType> types = column_types(table, ignore);
+UsedColumns choose_columns(const Table& table, const std::string& label, const std::string& ignore,
+                           const std::string& categorical) {
+  const std::vector<ColumnType> types = column_types(table, ignore, categorical);
   UsedColumns used;
   used.label = choose_label(table, label, types);
   for (std::size_t c = 0; c < types.size(); ++c) {
@@ -328,7 +392,12 @@ UsedColumns choose_columns(const Table& table, const std::string& label, const s
     const Column& column = table.columns[c];
     switch (types[c]) {
       case ColumnType::numeric: used.numeric.push_back(c); break;
-      case ColumnType::categorical: used.categorical.push_back(c); break;
+      case ColumnType::categorical:
+        used.categorical.push_back(c);
+        if (const std::string_view advice = units_advice(column); !advice.empty())
+          used.notes.push_back(fmt::format("{} has values such as '{}'{}", column.title,
+                                           shown(column.cells(CellKind::text).first), advice));
+        break;
       case ColumnType::free_text: used.left_out.push_back(describe_free_text(column)); break;
       case ColumnType::row_numbers:
         used.left_out.push_back(
@@ -341,8 +410,27 @@ UsedColumns choose_columns(const Table& table, const std::string& label, const s
   base::require(
       !used.numeric.empty() || !used.categorical.empty(),
       "{}: no feature is left{}{}; expected a column of numbers, or of at most {} strings that repeat",
-      table.file, used.left_out.empty() ? "" : ": ", fmt::join(used.left_out, "; "), max_categories);
+      table.file, used.left_out.empty() ? "" : ": ", fmt::join(used.left_out, "; "), max_detected_categories);
   return used;
+}
+
+void settle_missing_labels(Table& table, std::size_t label) {
+  Column& column = table.columns[label];
+  if (table.reading.missing != "auto" || column.cells(CellKind::text).count == 0) return;
+  constexpr std::size_t rare = 20;  // one in this many rows
+  std::vector<std::string> classes;
+  for (const auto& [word, rows] : column.missing_words) {
+    if (lower_case(word) == "none") {
+      classes.push_back(word);
+    } else if (column.is_missing(rows[0]) && !word.starts_with('#') && rows.size() > 1 &&
+               rare * rows.size() > table.rows()) {
+      base::fail<InvalidArgument>(
+          "{} line {} {}: the label '{}' is in {} of {} rows, and may be a class or a missing value; pass "
+          "--missing usual to skip these rows, or --missing '' to keep them",
+          table.file, table.lines[rows[0]], column.title, word, rows.size(), table.rows());
+    }
+  }
+  for (const std::string& word : classes) column.keep_word(word);
 }
 
 std::string Classes::describe() const {
@@ -368,10 +456,10 @@ Classes find_classes(const Table& table, const Column& column, std::span<const s
     found[label].push_back(row);
   }
   Classes classes;
-  join_spellings(found, classes.notes);
+  join_spellings(found, table.reading.normalize ? Letters::all : Letters::ascii, classes.notes);
+  refuse_header_as_class(table, column, found);
   refuse_outlier(table, column, rows.size(), found);
   check_class_count(table, column, rows.size(), found, classes.notes);
-  refuse_header_as_class(table, column, found);
   classes.labels.resize(table.rows());
   for (const auto& [label, members] : found) {
     for (const std::size_t row : members)

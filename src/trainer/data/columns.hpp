@@ -16,15 +16,21 @@ struct UsedColumns {
   std::vector<std::size_t> categorical;
   std::size_t label = 0;
   std::vector<std::string> left_out;  ///< columns dropped by a heuristic, each with the reason
+  std::vector<std::string> notes;     ///< on categories that may be numbers
 };
 
-/// Chooses the label column and the features. `label` and `ignore` are those of SourceOptions.
+/// Chooses the label column and the features. `label`, `ignore` and `categorical` are those of SourceOptions.
 ///
 /// A text column is categorical if it has few distinct values, and is left out otherwise, as are empty
 /// columns and row numbers. A column of numbers with stray strings counts as numeric, so that
 /// require_numbers() reports them. Throws InvalidArgument if an option names no column, or if no feature is
 /// left.
-UsedColumns choose_columns(const Table& table, const std::string& label, const std::string& ignore);
+UsedColumns choose_columns(const Table& table, const std::string& label, const std::string& ignore,
+                           const std::string& categorical);
+
+/// Unless --missing says otherwise, makes a class of None among text labels, and throws InvalidArgument if
+/// another word for missing values is frequent enough to be one.
+void settle_missing_labels(Table& table, std::size_t label);
 
 /// The classes of a label column.
 struct Classes {

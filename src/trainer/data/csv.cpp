@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "data/limits.hpp"
 #include "data/table.hpp"
 #include "data/text.hpp"
 
@@ -39,6 +40,7 @@ SeparatorFit fit_of(char separator, std::string_view text) {
   for (std::size_t lines = 0; lines < sampled_lines && !text.empty();) {
     row.restart(take_line(text));
     if (!row.next()) continue;
+    if (row.cells().size() == max_columns) return {separator, sampled_lines, std::ssize(row.cells())};
     ++lines;
     ++lines_by_length[row.cells().size()];
     for (const std::string& cell : row.cells()) fit.score += cell_score(cell);
@@ -69,6 +71,12 @@ bool RowReader::next() {
 
 void RowReader::read_row() {
   for (;; rest_.remove_prefix(1)) {
+    if (count_ == max_columns) {
+      base::require(quotes_ == Quotes::lenient, "{} line {}: found more than {} columns, which is the limit",
+                    what_, line_, max_columns);
+      rest_ = {};
+      return;
+    }
     if (count_ == cells_.size()) cells_.emplace_back();
     std::string& cell = cells_[count_];
     rest_ = without_padding(rest_);

@@ -24,7 +24,8 @@ class RowReader : private base::NonCopyable {
   void restart(std::string_view text) { rest_ = text; }
 
   /// Reads the next row that is not empty. Returns false at the end of the text. Throws InvalidArgument with
-  /// the line if quotes are wrong.
+  /// the line if quotes are wrong, or if the row has more than max_columns cells. A lenient reader ends
+  /// there.
   bool next();
 
   /// The cells of the row, valid until the next call of next().

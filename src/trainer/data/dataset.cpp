@@ -43,12 +43,10 @@ Split load_source(const SourceOptions& options) {
   std::error_code error;
   const bool folder = std::filesystem::is_directory(options.source, error);
   const bool text = text_source(options.source).has_value();
-  const bool names_columns = !options.label.empty() || !options.ignore.empty();
   const bool is_table = options.source != "digits" && options.source != "fashion-mnist" && !folder && !text;
-  base::require(!names_columns || is_table, "{} {}: only tables have columns, but {}",
-                options.label.empty() ? "--ignore" : "--label",
-                options.label.empty() ? options.ignore : options.label,
-                options.source + (text ? " is text" : " are images"));
+  if (const std::string option = option_for_columns(options); !is_table && !option.empty())
+    base::fail<InvalidArgument>("{}: only tables have columns, but {} {}", option, options.source,
+                                text ? "is text" : "are images");
   // Names of built-in and installed sets come first, so a file with such a name needs a path, such as
   // ./digits.
   if (options.source == "digits") {
@@ -121,6 +119,14 @@ Split load_fashion_mnist() {
         "IDX files",
         folder);
   return load_idx_folder(folder);
+}
+
+std::string option_for_columns(const SourceOptions& options) {
+  if (!options.label.empty()) return "--label " + options.label;
+  if (!options.ignore.empty()) return "--ignore " + options.ignore;
+  if (!options.categorical.empty()) return "--categorical " + options.categorical;
+  if (options.reading.header != "auto") return "--header " + options.reading.header;
+  return options.reading.missing == "auto" ? "" : "--missing " + options.reading.missing;
 }
 
 Split load(const SourceOptions& options) {

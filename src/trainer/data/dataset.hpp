@@ -73,12 +73,20 @@ struct SourceOptions {
   bool regression = false;  ///< tables: if true, the label column contains real targets
   /// CSV: columns to leave out, by name or number from 1, separated by commas. "none" keeps row numbers.
   std::string ignore;
+  /// CSV: columns to encode as categories, whatever they contain, in the form of `ignore`.
+  std::string categorical = {};
+  Reading reading = {};
   /// Tables: if true, numeric features and real targets are scaled to mean 0 and variance 1 in the training
   /// part; sparse features of LIBSVM files to a largest magnitude of 1. The test part gets the same factors.
   bool standardize = true;
-  /// Tables: the memory for the samples, which categories and sparse features make much larger than the file.
+  /// The memory for the samples. Compression, categories and sparse features make them much larger than the
+  /// file.
   double max_bytes = std::numeric_limits<double>::infinity();
 };
+
+/// Returns an option that is set and applies only to CSV files, such as "--label 3"; otherwise an empty
+/// string.
+std::string option_for_columns(const SourceOptions& options);
 
 /// Reads the data set that `options.source` names. Throws SystemError if a file is missing or cannot be read,
 /// and InvalidArgument if its contents are wrong. Errors say where, and what was expected and found.
@@ -120,6 +128,9 @@ Split load_fashion_mnist();
 /// Loads a CSV or LIBSVM file with one sample in each row. Rows without a label are left out, and the others
 /// are split at random by `split_seed`.
 Split load_table(const SourceOptions& options);
+
+/// The memory that loading takes for each byte of a text, since each character is a feature and a label.
+constexpr double memory_per_text_byte = 9;
 
 /// A text that --data names.
 struct TextSource {

@@ -6,9 +6,8 @@
 #include "data/dataset.hpp"
 #include "data/order.hpp"
 #include "data/table.hpp"
-#include "data/text.hpp"
 
-// Includes the compressed file in the program as read-only data. The build defines its path.
+// Includes the file in the program as read-only data. The build defines its path.
 asm(R"(
     .section .rodata
     .balign 16
@@ -22,8 +21,8 @@ tutti_digits_end:
 )");
 
 extern "C" {
-extern const unsigned char tutti_digits_begin[];
-extern const unsigned char tutti_digits_end[];
+extern const char tutti_digits_begin[];
+extern const char tutti_digits_end[];
 }
 
 namespace tutti::data {
@@ -37,8 +36,7 @@ constexpr std::size_t digit_pixels = 64;  // with values from 0 to 16
 
 Split load_digits(std::uint64_t split_seed) {
   // Parsing takes longer than a short training run, and tests and benchmarks make many runs in one process.
-  static const std::string text = decompress({tutti_digits_begin, tutti_digits_end}, "the built-in digits");
-  static const Table table = parse_table(text, "the built-in digits");
+  static const Table table = parse_table({tutti_digits_begin, tutti_digits_end}, "the built-in digits");
   base::require(table.rows() == digit_samples && table.columns.size() == digit_pixels + 1,
                 "the built-in digits are damaged: found {} rows of {} numbers; expected {} rows of {}. Build "
                 "tutti again",

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <map>
 #include <numeric>
+#include <ranges>
 #include <set>
 #include <utility>
 
@@ -62,7 +63,7 @@ ColumnMap match_by_name(const Table& table, const Format& format, const std::set
     absent.push_back(shown(name));
   }
   base::require(absent.empty(), "{}: there is no column '{}', which the model needs; found {}", table.file,
-                fmt::join(absent, "' or '"), shown_list(table.names()));
+                fmt::join(absent | std::views::take(12), "' or '"), shown_list(table.shown_names()));
   return map;
 }
 
@@ -77,14 +78,15 @@ ColumnMap match_by_position(const Table& table, const Format& format, const std:
   return map;
 }
 
-/// The features of a categorical column, by category.
+/// The features of a categorical column, by category without_case().
 using CategoryFeatures = std::map<std::string, std::size_t>;
 
 std::map<std::size_t, CategoryFeatures> categories_by_column(std::span<const std::size_t> columns,
                                                              const Format& format) {
   std::map<std::size_t, CategoryFeatures> all;
   for (std::size_t f = 0; f < columns.size(); ++f) {
-    if (format.is_categorical(f)) all[columns[f]].emplace(format.categories[f], f);
+    if (format.is_categorical(f))
+      all[columns[f]].emplace(without_case(format.categories[f], format.reading), f);
   }
   return all;
 }
@@ -96,7 +98,7 @@ std::string describe_unknown_categories(const Table& table, std::span<const std:
     const Column& column = table.columns[known.first];
     const auto is_unknown = [&](std::size_t row) {
       const std::string category = column.category(row);
-      return !category.empty() && !known.second.contains(category);
+      return !category.empty() && !known.second.contains(without_case(category, format.reading));
     };
     if (const auto first = std::ranges::find_if(rows, is_unknown); first != rows.end())
       counts.push_back(fmt::format("{} in {} such as '{}' in line {}",
@@ -106,12 +108,13 @@ std::string describe_unknown_categories(const Table& table, std::span<const std:
   return shown_list(counts);
 }
 
-Inputs inputs_from_table(std::string_view text, const Format& format, const std::string& file) {
-  base::require(format.libsvm || !is_libsvm(text),
+Inputs inputs_from_table(std::string_view text, const Format& format, const std::string& file,
+                         const std::string& header) {
+  base::require(format.libsvm || !header.empty() || format.reading.header != "auto" || !is_libsvm(text),
                 "{} has LIBSVM format; expected a CSV file with the columns of the training data", file);
   const auto max_bytes = static_cast<double>(base::find_memory().available);
-  Table table =
-      format.libsvm ? parse_libsvm(text, file, max_bytes, format.columns) : parse_table(text, file, format);
+  Table table = format.libsvm ? parse_libsvm(text, file, max_bytes, format.columns)
+                              : parse_table(text, file, format, header);
   const std::set<std::size_t> used(format.features.begin(), format.features.end());
   const bool named = table.has_names() &&
                      std::ranges::any_of(used, [&](std::size_t c) { return !format.columns[c].empty(); });
@@ -160,23 +163,29 @@ Inputs inputs_from_images(const std::string& content, const Format& format, cons
 }  // namespace
 
 base::Json to_json(const Format& format) {
-  return {{"columns", format.columns},
-          {"features", format.features},
-          {"label", format.label},
-          {"classes", format.classes},
-          {"mean", format.mean},
-          {"scale", format.scale},
-          {"height", format.height},
-          {"width", format.width},
-          {"target_mean", format.target_mean},
-          {"target_scale", format.target_scale},
-          {"labels_per_sample", format.labels_per_sample},
-          {"words", format.words},
-          {"categories", format.categories},
-          {"fill", format.fill},
-          {"libsvm", format.libsvm},
-          {"separator", format.separator},
-          {"decimal_sign", format.decimal_sign}};
+  base::Json json = {{"columns", format.columns},
+                     {"features", format.features},
+                     {"label", format.label},
+                     {"classes", format.classes},
+                     {"mean", format.mean},
+                     {"scale", format.scale},
+                     {"height", format.height},
+                     {"width", format.width},
+                     {"target_mean", format.target_mean},
+                     {"target_scale", format.target_scale},
+                     {"labels_per_sample", format.labels_per_sample},
+                     {"words", format.words},
+                     {"categories", format.categories},
+                     {"fill", format.fill},
+                     {"libsvm", format.libsvm},
+                     {"separator", format.separator},
+                     {"decimal_sign", format.decimal_sign}};
+  if (const Reading& reading = format.reading; reading != Reading{})
+    json["reading"] = {{"encoding", reading.encoding},
+                       {"normalize", reading.normalize},
+                       {"header", reading.header},
+                       {"missing", reading.missing}};
+  return json;
 }
 
 Format format_from(const base::Json& json) {
@@ -199,6 +208,13 @@ Format format_from(const base::Json& json) {
               .libsvm = json.at("libsvm").get<bool>(),
               .separator = json.at("separator").get<std::string>(),
               .decimal_sign = json.at("decimal_sign").get<std::string>()};
+    if (json.contains("reading")) {
+      const base::Json& reading = json.at("reading");
+      format.reading = {.encoding = reading.at("encoding").get<std::string>(),
+                        .normalize = reading.at("normalize").get<bool>(),
+                        .header = reading.at("header").get<std::string>(),
+                        .missing = reading.at("missing").get<std::string>()};
+    }
   } catch (const base::Json::Error& error) {
     base::fail<InvalidArgument>("the format of the training data cannot be read: {}", error.what());
   }
@@ -252,20 +268,24 @@ std::vector<float> encode_rows(const Table& table, std::span<const std::size_t> 
   }
   for (const auto& [c, known] : categories_by_column(columns, format)) {
     for (std::size_t i = 0; i < rows.size(); ++i) {
-      const auto found = known.find(table.columns[c].category(rows[i]));
+      const auto found = known.find(without_case(table.columns[c].category(rows[i]), format.reading));
       if (found != known.end()) x[i * features + found->second] = 1;
     }
   }
   return x;
 }
 
-Inputs read_inputs(const std::string& path, const Format& format) {
-  std::string content = read_file(path);
+Inputs read_inputs(const std::string& path, const Format& format, const FileOptions& options) {
+  std::string content = read_file(path, static_cast<double>(base::find_memory().available));
   if (format.height > 0 && is_idx_images(content)) return inputs_from_images(content, format, path);
   const std::string file_name = fmt::format("'{}'", path);  // in quotes, for error messages
-  if (format.words) return word_inputs(std::move(content), format, file_name);
-  if (format.labels_per_sample > 1) return text_inputs(std::move(content), format, file_name);
-  return inputs_from_table(to_text(std::move(content), file_name).content, format, file_name);
+  // Most encodings accept any bytes, and would garble a file in UTF-8 without an error.
+  const std::string encodings =
+      options.encoding.empty() ? "utf-8," + format.reading.encoding : options.encoding;
+  std::string text = to_text(std::move(content), file_name, encodings, format.reading.normalize);
+  if (format.words) return word_inputs(std::move(text), format, file_name);
+  if (format.labels_per_sample > 1) return text_inputs(text, format, file_name);
+  return inputs_from_table(text, format, file_name, options.header);
 }
 
 }  // namespace tutti::data

@@ -3,6 +3,7 @@
 #include <cstddef>
 #include <span>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/json.hpp"
@@ -10,6 +11,16 @@
 namespace tutti::data {
 
 struct Table;
+
+/// What the user has said about how a file is written. The values are those of the options of these names.
+struct Reading {
+  std::string encoding = "utf-8";  ///< see to_text()
+  bool normalize = true;           ///< see normalized(); also whether case and punctuation follow Unicode
+  std::string header = "auto";     ///< "auto", "none", or the line of the header
+  std::string missing = "auto";    ///< see MissingWords
+
+  friend bool operator==(const Reading&, const Reading&) = default;
+};
 
 /// How a data set was encoded, so that new inputs for a trained model can be encoded the same way.
 struct Format {
@@ -37,6 +48,7 @@ struct Format {
   bool libsvm = false;       ///< whether the file has LIBSVM format; its indices are the column names
   std::string separator;     ///< of a CSV file; otherwise empty
   std::string decimal_sign;  ///< "." or ","; empty if no number has shown it
+  Reading reading = {};      ///< of the training data
 
   bool is_categorical(std::size_t feature) const {
     return !categories.empty() && !categories[feature].empty();
@@ -70,16 +82,22 @@ struct Inputs {
   std::vector<std::string> warnings;  ///< about missing values, and what the training data did not have
 };
 
+/// What the user has said about a further file. Empty values are derived from those of the training data.
+struct FileOptions {
+  std::string encoding = {};
+  std::string header = {};
+};
+
 /// Reads new inputs from a table, from an IDX file for a model of images, or from a text for a model of
 /// texts. Files may be compressed by gzip.
 ///
 /// If the file and the training data have a header, columns are found by their names. Otherwise, the file has
 /// the same columns as the training data, and may lack the label. Row numbers do not count the header.
 /// Throws SystemError if the file cannot be read, and InvalidArgument if its contents do not fit.
-Inputs read_inputs(const std::string& path, const Format& format);
+Inputs read_inputs(const std::string& path, const Format& format, const FileOptions& options = {});
 
 /// Returns the characters of a text as inputs, and in `rows` their numbers from 1. The last sample is filled
 /// up. Throws InvalidArgument that names a character that the training data do not contain.
-Inputs text_inputs(std::string content, const Format& format, const std::string& what);
+Inputs text_inputs(std::string_view text, const Format& format, const std::string& what);
 
 }  // namespace tutti::data

@@ -1,15 +1,21 @@
 #include "data/header.hpp"
 
 #include <algorithm>
+#include <cmath>
+#include <cstdint>
 #include <map>
 #include <optional>
 #include <set>
 #include <string_view>
+#include <utility>
 
-#include "data/table.hpp"
+#include "base/error.hpp"
 
 namespace tutti::data {
 namespace {
+
+using Cells = std::vector<std::string>;
+using Rows = std::vector<const Cells*>;
 
 /// Counts cells of one column below the first row.
 struct ColumnCells {
@@ -21,13 +27,12 @@ struct ColumnCells {
   bool repeated = false;  ///< whether one of them equals that of the first row
 };
 
-ColumnCells cells_below(std::span<const TextRow> rows, std::size_t column) {
+ColumnCells cells_below(const std::string& first, const Rows& rows, std::size_t column,
+                        const MissingWords& missing) {
   ColumnCells found;
-  const std::string& first = rows[0].cells[column];
-  for (const TextRow& row : rows.subspan(1)) {
-    if (column >= row.cells.size() || row.cells == rows[0].cells) continue;
-    const std::string& text = row.cells[column];
-    const CellKind kind = parse_cell(text).kind;
+  for (const Cells* row : rows) {
+    const std::string& text = (*row)[column];
+    const CellKind kind = parse_cell(text, missing).kind;
     if (kind == CellKind::missing) {
       ++found.missing;
     } else if (kind == CellKind::text) {
@@ -42,12 +47,35 @@ ColumnCells cells_below(std::span<const TextRow> rows, std::size_t column) {
   return found;
 }
 
+/// How the numbers of a row follow each other. Later values are less likely to be chance.
+enum class Series : std::uint8_t { none, ordered, evenly_spaced };
+
+std::vector<double> numbers_in(const Cells& row) {
+  std::vector<double> numbers;
+  for (const std::string& cell : row) {
+    if (const double value = parse_cell(cell).value; !std::isnan(value)) numbers.push_back(value);
+  }
+  return numbers;
+}
+
+Series series_of(const Cells& row) {
+  const std::vector<double> numbers = numbers_in(row);
+  if (numbers.size() < 2) return Series::none;
+  const double step = numbers[1] - numbers[0];
+  const auto any_step = [&](auto test) {
+    return std::ranges::adjacent_find(numbers, [&](double a, double b) { return test(b - a); }) !=
+           numbers.end();
+  };
+  if (any_step([&](double other) { return other * step <= 0; })) return Series::none;
+  return any_step([&](double other) { return other != step; }) ? Series::ordered : Series::evenly_spaced;
+}
+
 /// Returns the first number of a row like 5, 6, 7, whose numbers increase by 1 from column to column. If the
 /// first cells are empty, continues the row to the left. Returns nothing for other rows.
-std::optional<double> counted_from(const TextRow& row) {
+std::optional<double> counted_from(const Cells& row) {
   std::optional<double> start;
-  for (std::size_t c = 0; c < row.cells.size(); ++c) {
-    const Cell cell = parse_cell(row.cells[c]);
+  for (std::size_t c = 0; c < row.size(); ++c) {
+    const Cell cell = parse_cell(row[c]);
     if (cell.kind == CellKind::missing || cell.kind == CellKind::text) continue;
     const double base = cell.value - static_cast<double>(c);
     if (cell.kind != CellKind::whole || base != start.value_or(base)) return std::nullopt;
@@ -56,7 +84,7 @@ std::optional<double> counted_from(const TextRow& row) {
   return start;
 }
 
-bool is_header(std::span<const TextRow> rows) {
+bool is_header(const Cells& first, const Rows& rows, const MissingWords& missing) {
   std::size_t names = 0;               // strings above numbers
   std::size_t numbers = 0;             // numbers above numbers
   std::size_t repeated = 0;            // strings that occur again below
@@ -64,9 +92,9 @@ bool is_header(std::span<const TextRow> rows) {
   bool above_numbers = false;          // a string has only numbers below it
   bool formatted_differently = false;  // a number is formatted unlike all values below it
   bool unnamed = false;                // the first cell is empty, but none below it
-  for (std::size_t c = 0; c < rows[0].cells.size(); ++c) {
-    const CellKind kind = parse_cell(rows[0].cells[c]).kind;
-    const ColumnCells below = cells_below(rows, c);
+  for (std::size_t c = 0; c < first.size(); ++c) {
+    const CellKind kind = parse_cell(first[c], missing).kind;
+    const ColumnCells below = cells_below(first[c], rows, c, missing);
     const bool mostly_strings = below.strings > below.numbers;
     if (kind == CellKind::missing) {
       unnamed = unnamed || (c == 0 && below.missing == 0);
@@ -86,10 +114,10 @@ bool is_header(std::span<const TextRow> rows) {
     }
   }
   if (numbers == 0) return above_numbers || names + above_categories > repeated;
-  if (repeated > 0 || rows.size() < 2) return false;
+  if (repeated > 0 || rows.empty()) return false;
   if (names > numbers) return true;
-  const std::optional<double> start = counted_from(rows[0]);
-  if (!start || numbers < 2 || counted_from(rows[1])) return false;
+  const std::optional<double> start = counted_from(first);
+  if (!start || numbers < 2 || counted_from(*rows[0])) return false;
   // pandas writes row numbers into a column without a name, and then counts the others from 0.
   const bool follows_pandas_index = unnamed && *start == -1;
   const bool too_long_for_chance = numbers >= 4 || (numbers == 3 && *start == 0);
@@ -105,6 +133,91 @@ std::string clean_name(std::string name) {
   return name.substr(begin, name.find_last_not_of(' ') - begin + 1);
 }
 
+std::size_t filled_cells(const TextRow& row) {
+  return row.cells.size() - static_cast<std::size_t>(std::ranges::count(row.cells, ""));
+}
+
+/// The rows after the first that are complete, not blank and no repetition of it.
+Rows rows_below(std::span<const TextRow> rows, std::size_t columns) {
+  Rows below;
+  for (const TextRow& row : rows.subspan(1)) {
+    if (row.cells.size() == columns && row.cells != rows[0].cells && filled_cells(row) > 0)
+      below.push_back(&row.cells);
+  }
+  return below;
+}
+
+/// Returns the first row with a cell for each column, as a header; empty if it has another length.
+Cells aligned_header(std::span<const TextRow> rows, std::size_t columns) {
+  Cells first = rows[0].cells;
+  if (first.size() + 1 == columns) {
+    // The last column is empty if all lines end with a separator. Otherwise, the first column has the names
+    // of the rows, to which R gives no header.
+    const bool ended =
+        std::ranges::all_of(rows_below(rows, columns), [](const Cells* row) { return row->back().empty(); });
+    first.insert(ended ? first.end() : first.begin(), "");
+  }
+  return first.size() == columns ? first : Cells{};
+}
+
+Cells names_in(Cells header) {
+  for (std::string& cell : header) cell = clean_name(std::move(cell));
+  return header;
+}
+
+bool is_text(const std::string& cell) {
+  return parse_cell(cell).kind == CellKind::text;
+}
+
+/// Returns whether a row has the names of all columns that the model uses. Numbers count as names only if the
+/// user has said that they are.
+bool has_known_names(const TextRow& row, const Format& known) {
+  if (known.features.empty()) return false;
+  const Cells cells = names_in(row.cells);
+  const std::set<std::string_view> names(cells.begin(), cells.end());
+  return std::ranges::all_of(known.features, [&](std::size_t c) {
+    const std::string& name = known.columns[c];
+    return names.contains(name) && (is_text(name) || (!name.empty() && known.reading.header != "auto"));
+  });
+}
+
+/// Returns the names of the columns if the first row looks like a header, otherwise an empty list.
+Cells detect_header(std::span<const TextRow> rows, std::size_t columns, const MissingWords& missing,
+                    const Format& known) {
+  const Cells first = aligned_header(rows, columns);
+  if (first.empty() || has_known_names(rows[0], known)) return names_in(first);
+  const bool needs_only_words = rows[0].cells.size() < columns || known.reading.header == "none";
+  if (needs_only_words && !numbers_in(first).empty()) return {};
+  const std::set<std::string_view> names(known.columns.begin(), known.columns.end());
+  const std::set<std::string_view> categories(known.categories.begin(), known.categories.end());
+  std::ptrdiff_t evidence = 0;  // known names minus known categories
+  for (const std::string& cell : first) {
+    if (is_text(cell))
+      evidence += (names.contains(clean_name(cell)) ? 1 : 0) - (categories.contains(cell) ? 1 : 0);
+  }
+  const bool found = evidence > 0 || (evidence == 0 && is_header(first, rows_below(rows, columns), missing));
+  return found ? names_in(first) : Cells{};
+}
+
+/// Throws if the numbers of the first row are more regular than those of all others, as wavelengths are.
+void refuse_series(std::span<const TextRow> rows, std::size_t columns, const std::string& file) {
+  constexpr std::size_t enough_rows = 10;
+  const Series series = series_of(rows[0].cells);
+  const Rows below = rows_below(rows, columns);
+  const std::size_t count = numbers_in(rows[0].cells).size();
+  const auto is_alike = [&](const Cells* row) {
+    return series_of(*row) >= series && numbers_in(*row).size() >= count;
+  };
+  if (series == Series::none || count < 3 || below.size() < enough_rows ||
+      std::ranges::any_of(below, is_alike))
+    return;
+  base::fail<InvalidArgument>(
+      "{0} line {1}: these numbers form a series, unlike those of the next rows; pass --header {1} if this "
+      "line "
+      "is the header, or --header none if it is a sample",
+      file, rows[0].line);
+}
+
 }  // namespace
 
 std::size_t modal_length(std::span<const TextRow> rows) {
@@ -114,38 +227,35 @@ std::size_t modal_length(std::span<const TextRow> rows) {
   return usual == lengths.end() ? 0 : usual->first;
 }
 
-std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t columns, const Format& known) {
-  if (rows.empty()) return {};
-  std::vector<TextRow> own(rows.begin(), rows.end());
-  std::vector<std::string>& first = own[0].cells;
-  if (first.size() + 1 == columns) {
-    // The last column is empty if all lines end with a separator. Otherwise, the first column has the names
-    // of the rows, to which R gives no header.
-    const bool ended = std::ranges::all_of(rows.subspan(1), [&](const TextRow& row) {
-      return row.cells.size() != columns || row.cells.back().empty();
-    });
-    first.insert(ended ? first.end() : first.begin(), "");
-    const bool named = std::ranges::all_of(first, [](const std::string& cell) {
-      return cell.empty() || parse_cell(cell).kind == CellKind::text;
-    });
-    if (!named) return {};
+Header find_header(std::span<const TextRow> rows, std::size_t columns, const Table& table,
+                   const Format& known) {
+  const std::string& option = table.reading.header;
+  if (rows.empty() || option == "none") return {};
+  if (option != "auto") {
+    const Cells names = names_in(aligned_header(rows, columns));
+    base::require(!names.empty(), "{} line {}: --header {} has {} names, but most rows have {} values",
+                  table.file, rows[0].line, option, rows[0].cells.size(), columns);
+    return {.names = names};
   }
-  if (first.size() != columns) return {};
-  std::vector<std::string> names;
-  std::ptrdiff_t evidence = 0;  // known names minus known categories
-  for (const std::string& cell : first) {
-    names.push_back(clean_name(cell));
-    if (parse_cell(cell).kind != CellKind::text) continue;
-    evidence += std::ranges::count(known.columns, names.back()) > 0 ? 1 : 0;
-    evidence -= std::ranges::count(known.categories, cell) > 0 ? 1 : 0;
-  }
-  const auto is_named = [&](std::size_t c) {
-    return parse_cell(known.columns[c]).kind == CellKind::text &&
-           std::ranges::count(names, known.columns[c]) > 0;
+  const auto is_title = [&](const TextRow& row) {
+    return 2 * filled_cells(row) <= columns && !has_known_names(row, known);
   };
-  if (!known.features.empty() && std::ranges::all_of(known.features, is_named)) return names;
-  if (evidence < 0 || (evidence == 0 && !is_header(own))) return {};
-  return names;
+  const MissingWords missing = MissingWords::from(table.reading.missing);
+  auto candidate = std::ranges::find_if(rows, [&](const TextRow& row) {
+    return std::to_string(row.line) == known.reading.header && has_known_names(row, known);
+  });
+  if (candidate == rows.end()) candidate = std::ranges::find_if_not(rows, is_title);
+  const auto titles = static_cast<std::size_t>(candidate - rows.begin());
+  // A sample must not pass for the header of a table whose real header has few names.
+  if (titles > 0 && candidate != rows.end() &&
+      (numbers_in(candidate->cells).empty() || has_known_names(*candidate, known))) {
+    if (Cells names = detect_header(rows.subspan(titles), columns, missing, known); !names.empty())
+      return {titles, std::move(names)};
+  }
+  Cells names = detect_header(rows, columns, missing, known);
+  if (known.features.empty() && candidate != rows.end() && (names.empty() || titles > 0))
+    refuse_series(rows.subspan(titles), columns, table.file);
+  return {.names = std::move(names)};
 }
 
 }  // namespace tutti::data

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "data/format.hpp"
+#include "data/table.hpp"
 
 namespace tutti::data {
 
@@ -18,11 +19,19 @@ struct TextRow {
 /// The number of cells that most rows have; 0 if there are no rows.
 std::size_t modal_length(std::span<const TextRow> rows);
 
-/// Returns the names of the columns if the first row is a header, otherwise an empty list.
+struct Header {
+  std::size_t titles = 0;               ///< the number of rows above it
+  std::vector<std::string> names = {};  ///< of the columns; empty if there is no header
+};
+
+/// Finds the header among the first rows of `table`, which has only its name and its reading so far. If that
+/// names a line, the rows begin there.
 ///
-/// The first row is a header if it has strings above numeric or categorical columns. pandas' default column
-/// names (0, 1, 2, …) also count, unless the data rows look the same. A mostly numeric row with a few strings
-/// is treated as malformed data. The column names and categories in `known` override this heuristic.
-std::vector<std::string> header_of(std::span<const TextRow> rows, std::size_t columns, const Format& known);
+/// Otherwise a row is a header if it has strings above numeric or categorical columns. pandas' default column
+/// names (0, 1, 2, …) also count, unless the data rows look the same. Rows above it are titles if at least
+/// half of their cells are empty. The column names and categories in `known` override this heuristic. Throws
+/// InvalidArgument if training data begin with a row of numbers that may be a header, such as 400, 402, 404.
+Header find_header(std::span<const TextRow> rows, std::size_t columns, const Table& table,
+                   const Format& known);
 
 }  // namespace tutti::data

@@ -72,7 +72,7 @@ Table parse_libsvm(std::string_view text, const std::string& file, double max_by
     if (tokens.empty()) continue;
     // Times such as 12:30 look like pairs.
     const std::string_view advice = table.rows() == 0 && known_names.empty()
-                                        ? "; if this is a table and no LIBSVM file, give it a header"
+                                        ? "; if this is a table and no LIBSVM file, pass --header none"
                                         : "";
     const bool has_label = tokens[0].find(':') == std::string_view::npos;
     const Cell label = parse_cell(has_label ? tokens[0] : "");

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <limits>
+#include <map>
 #include <set>
 #include <utility>
 
@@ -20,17 +21,22 @@ namespace {
 /// Reads the file, and sets `format.libsvm` and `format.columns`.
 Table read_table(const SourceOptions& options, Format& format) {
   const std::string file = fmt::format("'{}'", options.source);
-  const Text text = to_text(read_file(options.source), file);
-  format.libsvm = is_libsvm(text.content);
-  Table table =
-      format.libsvm ? parse_libsvm(text.content, file, options.max_bytes) : parse_table(text.content, file);
-  if (!text.encoding.empty()) table.notes.push_back("converted from " + text.encoding);
+  const Reading& reading = options.reading;
+  std::string bytes = read_file(options.source, options.max_bytes);
+  base::require(!is_idx_images(bytes),
+                "{} is not a table in text form, but an IDX file; --data needs its directory", file);
+  const std::string text = to_text(std::move(bytes), file, reading.encoding, reading.normalize);
+  base::require(!text.starts_with('{') && !text.starts_with("<!DOCTYPE") && !text.starts_with("<html"),
+                "{} is a web page or a JSON file; export tables as CSV", file);
+  format.reading = reading;
+  format.libsvm = reading.header == "auto" && is_libsvm(text);
+  Table table = format.libsvm ? parse_libsvm(text, file, options.max_bytes) : parse_table(text, file, format);
   base::require(table.rows() >= 2,
                 "{}: found {} samples; at least one for training and one for testing are needed", file,
                 table.rows());
-  base::require(!format.libsvm || (options.label.empty() && options.ignore.empty()),
-                "{} has LIBSVM format, whose label is always first; --label and --ignore are for CSV files",
-                file);
+  const std::string option = option_for_columns(options);
+  base::require(!format.libsvm || option.empty(),
+                "{} has LIBSVM format, whose label is always first; {} is for CSV files", file, option);
   format.columns = table.names();
   return table;
 }
@@ -43,9 +49,15 @@ std::vector<std::size_t> labeled_rows(Table& table, const Column& label) {
     (label.is_missing(row) ? skipped : rows).push_back(row);
   base::require(rows.size() >= 2, "{}: {} of {} rows have a label in {}; expected at least 2", table.file,
                 rows.size(), table.rows(), label.title);
+  std::vector<std::string> words;
+  for (const auto& [word, found] : label.missing_words) {
+    if (label.is_missing(found[0])) words.push_back("'" + shown(word) + "'");
+  }
   if (!skipped.empty())
-    table.notes.push_back(fmt::format("skipped {} row{} without a label, first in line {}", skipped.size(),
-                                      skipped.size() == 1 ? "" : "s", table.lines[skipped[0]]));
+    table.notes.push_back(
+        fmt::format("skipped {} row{} without a label, first in line {}{}", skipped.size(),
+                    skipped.size() == 1 ? "" : "s", table.lines[skipped[0]],
+                    words.empty() ? "" : " (--missing includes " + shown_list(words) + ")"));
   return rows;
 }
 
@@ -84,6 +96,22 @@ Spread spread_of(const Column& column, std::span<const std::size_t> rows) {
   return {mean, deviation, std::max(max, -min), has_zeros};
 }
 
+/// The categories in these rows. Of those that differ only in capital letters, the most frequent one remains.
+std::set<std::string> categories_of(const Column& column, std::span<const std::size_t> rows,
+                                    const Reading& reading) {
+  std::map<std::string, std::size_t> counts;
+  for (const std::size_t row : rows) ++counts[column.category(row)];
+  counts.erase("");
+  std::map<std::string, std::pair<std::size_t, std::string>> most_frequent;
+  for (const auto& [category, count] : counts) {
+    auto& kept = most_frequent[without_case(category, reading)];
+    kept = std::max(kept, {count, category});
+  }
+  std::set<std::string> categories;
+  for (const auto& [key, kept] : most_frequent) categories.insert(kept.second);
+  return categories;
+}
+
 /// Defines the features: the numeric ones first, then one for each category. Only the training rows count, so
 /// that the test rows are treated like new inputs.
 void fit_features(const Table& table, const UsedColumns& used, std::span<const std::size_t> rows,
@@ -105,10 +133,8 @@ void fit_features(const Table& table, const UsedColumns& used, std::span<const s
     format.scale.back() = sparse ? spread.max_magnitude : spread.deviation;
   }
   for (const std::size_t c : used.categorical) {
-    std::set<std::string> categories;
-    for (const std::size_t row : rows) categories.insert(table.columns[c].category(row));
-    categories.erase("");
-    for (const std::string& category : categories) add_feature(c, category, 0);
+    for (const std::string& category : categories_of(table.columns[c], rows, format.reading))
+      add_feature(c, category, 0);
   }
   base::require(!format.features.empty(),
                 "{}: all features of the {} training rows are missing; add rows that have some", table.file,
@@ -123,7 +149,8 @@ void require_numeric_columns(Table& table, const UsedColumns& used, bool regress
   require_numbers(table, columns,
                   regression && has_text_labels
                       ? "correct or empty such cells, or choose a numeric target with --label"
-                      : "correct or empty such cells, or leave their columns out with --ignore");
+                      : "correct or empty such cells, or name their words in --missing, or their columns in "
+                        "--categorical or --ignore");
 }
 
 std::string summary_of(const Table& table, const UsedColumns& used, const Format& format,
@@ -137,15 +164,17 @@ std::string summary_of(const Table& table, const UsedColumns& used, const Format
     text += fmt::format(", mean {:.6g}, standard deviation {:.6g}", format.target_mean, format.target_scale);
   }
   std::vector<std::string> categories;
+  std::map<std::size_t, std::size_t> features;  // of each column
+  for (const std::size_t c : format.features) ++features[c];
   for (const std::size_t c : used.categorical)
-    categories.push_back(
-        fmt::format("{} in {}", std::ranges::count(format.features, c), table.columns[c].title));
+    categories.push_back(fmt::format("{} in {}", features[c], table.columns[c].title));
   const auto add_line = [&](std::string_view topic, const std::vector<std::string>& items) {
     if (!items.empty() && !items[0].empty()) text += fmt::format("\n{}: {}", topic, fmt::join(items, "; "));
   };
   add_line("file", table.notes);
   add_line("labels", classes.notes);
   add_line("categories", {shown_list(categories)});
+  add_line("read as categories", used.notes);
   add_line("missing values, filled with the mean", {describe_missing(table, used.numeric)});
   add_line("left out", used.left_out);
   return text;
@@ -157,7 +186,8 @@ Split load_table(const SourceOptions& options) {
   Split split;
   Format& format = split.format;
   Table table = read_table(options, format);
-  const UsedColumns used = choose_columns(table, options.label, options.ignore);
+  const UsedColumns used = choose_columns(table, options.label, options.ignore, options.categorical);
+  if (!options.regression) settle_missing_labels(table, used.label);
   require_numeric_columns(table, used, options.regression);
   const Column& label = table.columns[used.label];
   const std::vector<std::size_t> rows = labeled_rows(table, label);

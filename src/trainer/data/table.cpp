@@ -9,12 +9,14 @@
 #include <cstdint>
 #include <cstdlib>
 #include <limits>
+#include <ranges>
 #include <set>
 #include <unordered_map>
 #include <utility>
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/named_options.hpp"
 #include "data/csv.hpp"
 #include "data/header.hpp"
 #include "data/text.hpp"
@@ -137,17 +139,23 @@ char choose_separator(std::string_view text, const std::string& file, const Form
 
 class TableReader {
  public:
-  explicit TableReader(const std::string& file) : table_{.file = file} {}
+  TableReader(const std::string& file, Reading reading)
+      : table_{.file = file, .reading = std::move(reading)},
+        missing_(MissingWords::from(table_.reading.missing)) {}
 
   Table read(std::string_view text, const Format& known) {
     // Excel declares the separator in an optional first line.
     const bool is_declared =
         text.starts_with("sep=") && text.size() > 5 && (text[5] == '\r' || text[5] == '\n');
-    const char separator = is_declared ? text[4] : choose_separator(text, table_.file, known);
+    const std::size_t first_line = std::max<std::size_t>(is_declared ? 2 : 1, header_line());
+    std::string_view rows = text;
+    for (std::size_t line = 1; line < first_line && !rows.empty(); ++line) take_line(rows);
+    const char separator = is_declared ? text[4] : choose_separator(rows, table_.file, known);
     table_.separator = separator;
     if (table_.separator == known.separator) table_.decimal_sign = known.decimal_sign;
     RowReader reader(text, separator, table_.file);
-    if (is_declared) reader.next();
+    for (std::string_view above = text.substr(0, text.size() - rows.size()); !above.empty();)
+      reader.skip_line(take_line(above).size());
     if (separator != ',')
       table_.notes.push_back(separator == '\t'  ? "separated by tabs"
                              : separator == ' ' ? "separated by spaces"
@@ -164,8 +172,8 @@ class TableReader {
       column.values.reserve(text.size() / std::max(row_bytes, table_.columns.size()) * 9 / 8);
     first.clear();
     const auto is_number = [](const std::string& name) { return !std::isnan(parse_cell(name).value); };
-    const bool may_be_plain =
-        std::string_view(",;|\t ").contains(separator) && std::ranges::none_of(header_, is_number);
+    const bool may_be_plain = std::string_view(",;|\t ").contains(separator) && missing_.numbers.empty() &&
+                              std::ranges::none_of(header_, is_number);
     while (true) {
       if (may_be_plain && add_plain_row(reader, separator)) continue;
       if (!reader.next()) break;
@@ -175,24 +183,36 @@ class TableReader {
       table_.notes.push_back(
           fmt::format("skipped {} repeated header{}", repeated_headers_, repeated_headers_ == 1 ? "" : "s"));
     // A dash is a class beside '+', and otherwise a missing value.
-    for (std::size_t c = 0; c < ids_.size(); ++c) {
+    for (std::size_t c = 0; missing_.usual && c < ids_.size(); ++c) {
       if (ids_[c].contains("-") && !ids_[c].contains("+")) table_.columns[c].strings[ids_[c]["-"]].clear();
     }
     return std::move(table_);
   }
 
  private:
-  /// Creates the columns, and removes comments and the header from the first rows.
+  /// The line that --header names, or 0.
+  std::size_t header_line() const {
+    const std::string& header = table_.reading.header;
+    std::size_t line = 0;
+    base::require(header == "auto" || header == "none" || (base::read_number(header, line) && line > 0),
+                  "--header '{}': expected auto, none, or the number of a line, from 1", shown(header));
+    return line;
+  }
+
+  /// Creates the columns, and removes comments, titles and the header from the first rows.
   void take_header(std::vector<TextRow>& first, const Format& known) {
     const std::size_t columns = modal_length(first);
-    const auto data = std::ranges::find_if_not(first, [&](const TextRow& row) {
+    const auto skip = [&](std::ptrdiff_t rows, std::string_view kind) {
+      if (rows > 0)
+        table_.notes.push_back(fmt::format("skipped {} {} line{}", rows, kind, rows == 1 ? "" : "s"));
+      first.erase(first.begin(), first.begin() + rows);
+    };
+    const auto is_comment = [&](const TextRow& row) {
       return row.cells[0].starts_with('#') && row.cells.size() != columns;
-    });
-    if (data != first.begin())
-      table_.notes.push_back(fmt::format("skipped {} comment line{}", data - first.begin(),
-                                         data - first.begin() == 1 ? "" : "s"));
-    first.erase(first.begin(), data);
-    const std::vector<std::string> names = header_of(first, columns, known);
+    };
+    skip(std::ranges::find_if_not(first, is_comment) - first.begin(), "comment");
+    const auto [titles, names] = find_header(first, columns, table_, known);
+    skip(static_cast<std::ptrdiff_t>(titles), "title");
     for (std::size_t c = 0; c < columns; ++c) {
       const std::string name = names.empty() ? "" : names[c];
       table_.columns.push_back(
@@ -200,9 +220,8 @@ class TableReader {
     }
     if (names.empty()) return;
     table_.notes.push_back(fmt::format("line {} is the header", first[0].line));
-    const auto is_category = [&](const std::string& name) {
-      return std::ranges::count(known.categories, name) > 0;
-    };
+    const std::set<std::string_view> categories(known.categories.begin(), known.categories.end());
+    const auto is_category = [&](const std::string& name) { return categories.contains(name); };
     if (!std::ranges::all_of(names, is_category)) header_ = std::move(first[0].cells);
     first.erase(first.begin());
   }
@@ -256,18 +275,27 @@ class TableReader {
       return;
     }
     base::require(cells.size() == table_.columns.size(),
-                  "{} line {}: found {} value{}, but most rows have {}; correct the line, or delete it",
-                  table_.file, line, cells.size(), cells.size() == 1 ? "" : "s", table_.columns.size());
+                  "{} line {}: found {} value{}, but most rows have {}; correct the line, or delete it{}",
+                  table_.file, line, cells.size(), cells.size() == 1 ? "" : "s", table_.columns.size(),
+                  table_.rows() == 0 ? ". If it is a title, name the line of the header with --header" : "");
     for (std::size_t c = 0; c < cells.size(); ++c) add(trim(cells[c]), line, c);
     table_.lines.push_back(line);
   }
 
   void add(std::string_view text, std::size_t line, std::size_t c) {
     Column& column = table_.columns[c];
-    const Cell cell = parse_cell(text);
+    // Web pages and word processors write the minus sign of Unicode.
+    if (constexpr std::string_view minus = "\u2212"; text.starts_with(minus) && table_.reading.normalize) {
+      const std::string plain = fmt::format("-{}", text.substr(minus.size()));
+      if (!std::isnan(parse_cell(plain).value)) return add(plain, line, c);
+    }
+    const Cell cell = parse_cell(text, missing_);
+    if (cell.kind == CellKind::missing && !text.empty())
+      column.missing_words[std::string(text)].push_back(column.values.size());
     CellCount& cells = column.kinds[static_cast<std::size_t>(cell.kind)];
     if (++cells.count == 1) cells = {1, line, std::string(text)};
-    if (cell.kind == CellKind::text || is_code(text) || text == "-") {
+    if (cell.kind == CellKind::missing ? text == "-" && missing_.usual
+                                       : cell.kind == CellKind::text || is_code(text)) {
       const auto [id, is_new] =
           ids_[c].try_emplace(std::string(text), static_cast<std::uint32_t>(column.strings.size()));
       if (is_new) column.strings.emplace_back(text);
@@ -278,6 +306,7 @@ class TableReader {
   }
 
   Table table_;
+  MissingWords missing_;
   std::vector<std::pair<std::string_view, Cell>>
       row_;  ///< of add_plain_row(); cells of kind `text` are unread
   std::vector<std::unordered_map<std::string, std::uint32_t>> ids_;  ///< the inverse of each Column::strings
@@ -323,7 +352,7 @@ void require_one_decimal_sign(Table& table, std::span<const std::size_t> columns
 }
 
 /// Says where the first text of a numeric column is, and what is probably wrong with it.
-std::string describe_stray_text(const Table& table, const Column& column) {
+std::string describe_stray_text(const Column& column) {
   const auto& [count, line, text] = column.cells(CellKind::text);
   const bool is_infinite = std::isinf(std::strtod(text.c_str(), nullptr));
   std::string message = fmt::format("line {} {}: '{}' is not a {}number", line, column.title, shown(text),
@@ -331,16 +360,40 @@ std::string describe_stray_text(const Table& table, const Column& column) {
   if (count > 1) message += fmt::format(" (the first of {} such cells)", count);
   if (text.find_first_not_of("0123456789.,' ", text.starts_with('-') ? 1 : 0) == std::string::npos)
     return message + " (remove thousands separators)";
-  if (line == table.lines[0] && !table.has_names())
-    return message + " (if this line is the header, name every column in it)";
   return message;
+}
+
+/// A header that was not recognized has words in the first row, or in the same row of all numeric columns.
+std::string header_advice(const Table& table, std::span<const std::size_t> columns) {
+  std::set<std::size_t> lines;  // 0 for a column without words
+  for (const std::size_t c : columns) lines.insert(table.columns[c].cells(CellKind::text).first_line);
+  const std::size_t line = lines.size() == 1 && columns.size() > 1 ? *lines.begin() : table.lines[0];
+  if (line == 0 || !lines.contains(line) || (table.has_names() && lines.size() > 1)) return "";
+  return fmt::format("if line {0} is the header, pass --header {0}; otherwise ", line);
 }
 
 }  // namespace
 
-Cell parse_cell(std::string_view text) {
+MissingWords MissingWords::from(const std::string& list) {
+  MissingWords missing{.usual = false};
+  const std::string all = normalized(list);
+  for (const auto part : std::views::split(all, ',')) {
+    const std::string_view word = trim(std::string_view(part));
+    if (word == "usual" || word == "auto") {
+      missing.usual = true;
+    } else if (const double number = parse_cell(word).value; !std::isnan(number)) {
+      missing.numbers.insert(number);
+    } else {
+      missing.words.emplace(word);
+    }
+  }
+  return missing;
+}
+
+Cell parse_cell(std::string_view text, const MissingWords& missing) {
   text = trim(text);
-  if (means_missing(text)) return {CellKind::missing, not_a_number};
+  if (text.empty() || (missing.usual && means_missing(text)) || missing.words.contains(text))
+    return {CellKind::missing, not_a_number};
   if (text.size() > 1 && text[0] == '+' && text[1] != '-') text.remove_prefix(1);
   const std::size_t sign = text.find_first_of(".,");
   const bool comma = sign != std::string_view::npos && text[sign] == ',';
@@ -358,6 +411,7 @@ Cell parse_cell(std::string_view text) {
     cell.value = std::strtod(std::string(text).c_str(), nullptr);
   if (!complete || error == std::errc::invalid_argument || !std::isfinite(cell.value))
     return {CellKind::text, not_a_number};
+  if (missing.numbers.contains(cell.value)) return {CellKind::missing, not_a_number};
   if (sign == std::string_view::npos) {
     cell.kind = CellKind::whole;
   } else if (is_grouped(text, sign)) {
@@ -372,6 +426,29 @@ std::string Column::category(std::size_t row) const {
   return string(row).empty() ? fmt::format("{}", values[row] + 0.0) : string(row);
 }
 
+void Column::keep_word(const std::string& word) {
+  const auto rows = missing_words.extract(word);
+  if (rows.empty()) return;
+  string_ids.resize(values.size());
+  for (const std::size_t row : rows.mapped()) string_ids[row] = static_cast<std::uint32_t>(strings.size());
+  strings.push_back(word);
+  kinds[static_cast<std::size_t>(CellKind::missing)].count -= rows.mapped().size();
+  kinds[static_cast<std::size_t>(CellKind::text)].count += rows.mapped().size();
+}
+
+std::string without_case(std::string name, const Reading& reading) {
+  constexpr std::ptrdiff_t symbol_length = 2;
+  const auto letters = std::ranges::count_if(name, [](char c) { return (c & 0xc0) != 0x80; });
+  if (!reading.normalize || letters <= symbol_length) return name;
+  return lower_case(std::move(name), Letters::all);
+}
+
+std::vector<std::string> Table::shown_names() const {
+  std::vector<std::string> all = names();
+  for (std::string& name : all) name = shown(name);
+  return all;
+}
+
 std::vector<std::string> Table::names() const {
   std::vector<std::string> all(columns.size());
   std::ranges::transform(columns, all.begin(), &Column::name);
@@ -382,8 +459,13 @@ bool Table::has_names() const {
   return std::ranges::any_of(columns, [](const Column& column) { return !column.name.empty(); });
 }
 
-Table parse_table(std::string_view text, const std::string& file, const Format& known) {
-  return TableReader(file).read(text, known);
+Table parse_table(std::string_view text, const std::string& file, const Format& known,
+                  const std::string& header) {
+  Reading reading = known.reading;
+  // A further file seldom has the title of the training file, so find_header() takes that line only as a
+  // hint.
+  if (!known.features.empty()) reading.header = header.empty() ? "auto" : header;
+  return TableReader(file, std::move(reading)).read(text, known);
 }
 
 void require_numbers(Table& table, std::span<const std::size_t> columns, std::string_view advice) {
@@ -391,7 +473,7 @@ void require_numbers(Table& table, std::span<const std::size_t> columns, std::st
   std::vector<std::string> errors;
   for (const std::size_t c : columns) {
     const Column& column = table.columns[c];
-    if (column.cells(CellKind::text).count > 0) errors.push_back(describe_stray_text(table, column));
+    if (column.cells(CellKind::text).count > 0) errors.push_back(describe_stray_text(column));
     for (std::size_t row = 0; row < table.rows(); ++row) {
       if (!(std::abs(column.values[row]) > largest)) continue;
       errors.push_back(fmt::format("line {} {}: the value {} is too large, expected at most {:.3g}",
@@ -399,7 +481,13 @@ void require_numbers(Table& table, std::span<const std::size_t> columns, std::st
       break;
     }
   }
-  base::require(errors.empty(), "{} {}; {}", table.file, fmt::join(errors, "; "), advice);
+  if (constexpr std::size_t listed = 12; errors.size() > listed) {
+    errors[listed] = fmt::format("and so on in {} more columns", errors.size() - listed);
+    errors.resize(listed + 1);
+  }
+  if (!errors.empty())
+    base::fail<InvalidArgument>("{} {}; {}{}", table.file, fmt::join(errors, "; "),
+                                header_advice(table, columns), advice);
   require_one_decimal_sign(table, columns);
 }
 

@@ -4,6 +4,9 @@
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
+#include <map>
+#include <set>
 #include <span>
 #include <string>
 #include <string_view>
@@ -25,10 +28,20 @@ struct Cell {
   double value = 0;  ///< NaN for missing values and strings
 };
 
-/// Reads a cell. Numbers may have a decimal point or comma. Missing values are empty cells, '?', '.', '-',
-/// the usual words such as NA, NaN, None and null, and errors of spreadsheets such as #DIV/0!. All else is
-/// text, also infinity.
-Cell parse_cell(std::string_view text);
+/// The cells that mean a missing value, besides empty ones.
+struct MissingWords {
+  /// '?', '.', '-', words such as NA, NaN, None and null, and errors of spreadsheets such as #DIV/0!
+  bool usual = true;
+  std::set<std::string, std::less<>> words = {};
+  std::set<double> numbers = {};
+
+  /// Reads the value of --missing: words and numbers, separated by commas. "usual" and "auto" set `usual`.
+  static MissingWords from(const std::string& list);
+};
+
+/// Reads a cell. Numbers may have a decimal point or comma. What is neither a number nor missing is text,
+/// also infinity.
+Cell parse_cell(std::string_view text, const MissingWords& missing = {});
 
 /// How many cells of a kind a column has, and the first of them.
 struct CellCount {
@@ -45,6 +58,7 @@ struct Column {
   std::vector<std::string> strings = {""};
   std::vector<std::uint32_t> string_ids;  ///< index into `strings` for each row; trailing 0s are omitted
   std::array<CellCount, 7> kinds = {};
+  std::map<std::string, std::vector<std::size_t>> missing_words = {};  ///< the rows of each, such as NA
 
   const CellCount& cells(CellKind kind) const { return kinds[static_cast<std::size_t>(kind)]; }
 
@@ -57,7 +71,14 @@ struct Column {
 
   /// Any cell as the name of a category; empty for a missing value.
   std::string category(std::size_t row) const;
+
+  /// Makes strings of the cells that have one of `missing_words`, because that word is the name of a class.
+  void keep_word(const std::string& word);
 };
+
+/// The form in which categories are compared: in lower case, unless they are short enough to be symbols, such
+/// as chemical elements, or the text is not normalized.
+std::string without_case(std::string name, const Reading& reading);
 
 struct Table {
   std::string file;  ///< its name for messages
@@ -66,17 +87,22 @@ struct Table {
   std::string separator;           ///< empty for LIBSVM format
   std::string decimal_sign;        ///< as in Format; require_numbers() updates it
   std::vector<std::string> notes;  ///< notes for the user, such as "line 1 is the header"
+  Reading reading = {};
 
   std::size_t rows() const { return lines.size(); }
 
   std::vector<std::string> names() const;
+  std::vector<std::string> shown_names() const;  ///< for messages
   bool has_names() const;
 };
 
-/// Reads a table in CSV format. Separator and header are found from the content, and for new inputs with the
-/// help of the format of the training data. Throws InvalidArgument for rows of different length and
-/// unbalanced quotes.
-Table parse_table(std::string_view text, const std::string& file, const Format& known = {});
+/// Reads a table in CSV format. For training data, `known` has only the reading. For further files, it is the
+/// format of the training data, which helps to find the separator and the header, and `header` is the value
+/// of
+/// --header for this file, if any. Throws InvalidArgument for rows of different length, for unbalanced
+/// quotes, and if it is in doubt whether training data have a header.
+Table parse_table(std::string_view text, const std::string& file, const Format& known = {},
+                  const std::string& header = "");
 
 /// Throws InvalidArgument unless the given columns contain only missing values and numbers that fit into a
 /// float, with one unambiguous decimal sign. The error names all columns that have a text, and then gives

@@ -2,17 +2,17 @@
 
 #include <fmt/ranges.h>
 #include <iconv.h>
+#include <utf8proc.h>
 #include <zlib.h>
 
 #include <algorithm>
 #include <array>
 #include <cerrno>
-#include <cstring>
+#include <cstdlib>
 #include <filesystem>
-#include <fstream>
-#include <iterator>
 #include <memory>
-#include <optional>
+#include <new>
+#include <ranges>
 #include <utility>
 
 #include "base/error.hpp"
@@ -24,72 +24,40 @@ namespace {
 
 using namespace std::string_view_literals;
 
-struct Signature {
-  std::string_view begin;
-  std::string_view format;
-  std::size_t offset = 0;
-};
-
-/// The first bytes of files that are often given in place of a table.
-constexpr std::array<Signature, 20> signatures{{
-    {"PK\x03\x04"sv, "an Excel or OpenDocument table, or a ZIP archive"},
-    {"\xd0\xcf\x11\xe0"sv, "an Excel table"},
-    {"PAR1"sv, "a Parquet file"},
-    {"ARROW1"sv, "an Arrow file"},
-    {"\x89HDF"sv, "an HDF5 file"},
-    {"\x93NUMPY"sv, "a NumPy file"},
-    {"SQLite format 3"sv, "an SQLite database"},
-    {"%PDF"sv, "a PDF file"},
-    {"\x89PNG"sv, "a PNG image"},
-    {"\xff\xd8\xff"sv, "a JPEG image"},
-    {"\x1f\x8b"sv, "compressed twice by gzip"},
-    {"BZh91AY"sv, "compressed by bzip2"},
-    {"\xfd\x37zXZ"sv, "compressed by xz"},
-    {"\x28\xb5\x2f\xfd"sv, "compressed by Zstandard"},
-    {"\0\0\x08\x03"sv, "an IDX file, for which --data needs the directory"},
-    {"\0\0\x08\x01"sv, "an IDX file, for which --data needs the directory"},
-    {R"({"__metadata__")"sv, "a safetensors file, such as a checkpoint of tutti", 8},
-    {"<!DOCTYPE"sv, "a web page"},
-    {"<html"sv, "a web page"},
-    {"{"sv, "a JSON file"},
-}};
+constexpr std::size_t part_bytes = 65536;
 
 struct CloseIconv {
   void operator()(void* converter) const { iconv_close(converter); }
 };
 
-/// Converts `content` to UTF-8 and appends it to `out`. Returns the position of the first byte that is not
-/// valid in the encoding `from`, or nothing if all are.
-std::optional<std::size_t> convert(std::string& content, const char* from, std::string& out) {
-  const std::unique_ptr<void, CloseIconv> converter(iconv_open("UTF-8", from));
-  std::array<char, 65536> chunk{};
-  char* input = content.data();
-  std::size_t left = content.size();
-  while (left > 0) {
-    char* output = chunk.data();
-    std::size_t room = chunk.size();
-    const std::size_t before = left;
-    const std::size_t status = iconv(converter.get(), &input, &left, &output, &room);
-    out.append(chunk.data(), chunk.size() - room);
-    // Without progress, the next character is invalid or incomplete; otherwise, the chunk was full.
-    if (status == static_cast<std::size_t>(-1) && before == left) return content.size() - left;
+/// Converts `bytes` to UTF-8 in `out`, up to the first one that is not valid. Returns how many were valid.
+std::size_t convert(std::string& bytes, const std::string& from, std::string& out) {
+  void* const opened = iconv_open("UTF-8", from.c_str());
+  base::require(!from.empty() && reinterpret_cast<std::intptr_t>(opened) != -1,
+                "--encoding '{}': expected the name of an encoding, such as windows-1252, gbk or shift_jis; "
+                "iconv -l lists all",
+                shown(from));
+  const std::unique_ptr<void, CloseIconv> converter(opened);
+  out.clear();
+  out.reserve(bytes.size());
+  std::array<char, part_bytes> part{};
+  char* input = bytes.data();
+  std::size_t left = bytes.size();
+  for (std::size_t room = 0; room < part.size();) {
+    char* output = part.data();
+    room = part.size();
+    // Without input, iconv writes the letter that it has held back in case an accent follows.
+    iconv(converter.get(), left > 0 ? &input : nullptr, &left, &output, &room);
+    out.append(part.data(), output);
   }
-  return std::nullopt;
+  return bytes.size() - left;
 }
 
-/// The encoding of a text whose characters have 2 or 4 bytes; null if they have one or more, as in UTF-8.
-const char* wide_encoding(std::string_view content) {
-  if (content.starts_with("\xff\xfe\0\0"sv)) return "UTF-32LE";
-  if (content.starts_with("\0\0\xfe\xff"sv)) return "UTF-32BE";
-  if (content.starts_with("\xff\xfe"sv)) return "UTF-16LE";
-  if (content.starts_with("\xfe\xff"sv)) return "UTF-16BE";
-  // Without a byte order mark, every second byte of digits and separators is 0.
-  const std::size_t pairs = std::min<std::size_t>(content.size(), 64) / 2;
-  std::array<std::size_t, 2> zeros{};
-  for (std::size_t i = 0; i < 2 * pairs; ++i) zeros[i % 2] += content[i] == '\0' ? 1U : 0U;
-  if (pairs >= 2 && zeros[0] == 0 && zeros[1] == pairs) return "UTF-16LE";
-  if (pairs >= 2 && zeros[0] == pairs && zeros[1] == 0) return "UTF-16BE";
-  return nullptr;
+/// The encodings in which to try a file.
+std::string_view encodings_of(std::string_view bytes, std::string_view given) {
+  if (bytes.starts_with("\xff\xfe\0\0"sv) || bytes.starts_with("\0\0\xfe\xff"sv)) return "UTF-32";
+  if (bytes.starts_with("\xff\xfe") || bytes.starts_with("\xfe\xff")) return "UTF-16";
+  return bytes.starts_with("\ufeff") || given.empty() ? "UTF-8" : given;
 }
 
 /// The number of the line that contains a byte. Lines end with LF, CR LF or CR.
@@ -106,51 +74,88 @@ bool is_ascii(std::string_view text) {
   return static_cast<unsigned char>(all) < 0x80;
 }
 
-struct EndInflate {
-  void operator()(z_stream* stream) const { inflateEnd(stream); }
+/// Applies utf8proc to each stretch of characters outside of ASCII, together with the character before it,
+/// to which an accent may belong. That is many times as fast as applying it to a whole table.
+std::string map_outside_ascii(std::string text, int options, utf8proc_custom_func change = nullptr) {
+  if (is_ascii(text)) return text;
+  const auto is_plain = [](char c) { return static_cast<unsigned char>(c) < 0x80; };
+  std::string out;
+  out.reserve(text.size());
+  const char* const last = text.data() + text.size();
+  for (const char* done = text.data(); done != last;) {
+    const char* begin = std::find_if_not(done, last, is_plain);
+    const char* const end = std::find_if(begin, last, is_plain);
+    if (begin != done) --begin;
+    out.append(done, begin);
+    utf8proc_uint8_t* result = nullptr;
+    const utf8proc_ssize_t length =
+        utf8proc_map_custom(reinterpret_cast<const utf8proc_uint8_t*>(begin), end - begin, &result,
+                            static_cast<utf8proc_option_t>(options), change, nullptr);
+    const std::unique_ptr<utf8proc_uint8_t, void (*)(void*)> owner(result, std::free);
+    if (length == UTF8PROC_ERROR_NOMEM) throw std::bad_alloc();
+    // The value of an option need not be valid UTF-8.
+    out += length < 0 ? std::string_view(begin, end)
+                      : std::string_view(reinterpret_cast<char*>(result), static_cast<std::size_t>(length));
+    done = end;
+  }
+  return out;
+}
+
+std::string decode(std::string bytes, const std::string& what, std::string_view given) {
+  const std::string_view encodings = encodings_of(bytes, given);
+  std::string text;
+  std::string encoding;
+  std::size_t valid = 0;
+  for (const auto name : std::views::split(encodings, ',')) {
+    encoding = std::string_view(name);
+    if (lower_case(encoding) == "utf-8" && is_ascii(bytes) && !bytes.contains('\0')) return bytes;
+    valid = convert(bytes, encoding, text);
+    if (valid == bytes.size() && !text.contains('\0')) return text;
+  }
+  const std::size_t line = line_at(text, text.find('\0'));
+  const auto is_control = [](char c) { return static_cast<unsigned char>(c) < '\a'; };
+  const bool is_wide = encodings == "UTF-16" || encodings == "UTF-32";
+  const std::string_view option = given.empty() ? "" : ", or name its encoding, as in --encoding ";
+  if (text.contains('\0') || (!is_wide && std::ranges::any_of(bytes, is_control)))
+    base::fail<InvalidArgument>(
+        "{} line {}: this is a binary file; export tables as CSV, and unpack archives such as .zip, .bz2 and "
+        ".xz. If it is text, save it as UTF-8{}{}",
+        what, line, option, option.empty() ? "" : "utf-16le");
+  base::fail<InvalidArgument>("{} line {}: byte {:#04x} is not valid in {}; save the file as UTF-8{}{}", what,
+                              line, static_cast<unsigned char>(bytes[valid]), encoding,
+                              encodings == given ? option : "", encodings == given ? "windows-1252" : "");
+}
+
+struct CloseFile {
+  void operator()(gzFile file) const { gzclose(file); }
 };
 
 }  // namespace
 
-Text to_text(std::string content, const std::string& what) {
-  for (const auto& [begin, format, offset] : signatures) {
-    base::require(content.size() < offset || !std::string_view(content).substr(offset).starts_with(begin),
-                  "{} is not a table in text form, but {}; export tables as CSV in UTF-8", what, format);
-  }
-  return to_utf8(std::move(content), what);
+std::string to_text(std::string bytes, const std::string& what, std::string_view encodings, bool normalize) {
+  std::string text = decode(std::move(bytes), what, encodings);
+  if (text.starts_with("\ufeff")) text.erase(0, "\ufeff"sv.size());
+  if (normalize) return normalized(std::move(text));
+  return text;
 }
 
-Text to_utf8(std::string content, const std::string& what) {
-  Text text;
-  if (const char* encoding = wide_encoding(content)) {
-    const auto invalid_at = convert(content, encoding, text.content);
-    base::require(!invalid_at, "{} line {}: the text is damaged; expected {}, but byte {} is invalid", what,
-                  line_at(text.content, text.content.size()), encoding, invalid_at.value_or(0));
-    text.encoding = std::string(encoding).substr(0, 6);
-  } else if (const std::size_t zero = content.find('\0'); zero != std::string::npos) {
-    base::fail<InvalidArgument>("{} line {}: found a zero byte, so this is a binary file, or a damaged one",
-                                what, line_at(content, zero));
-  } else if (is_ascii(content)) {
-    text.content = std::move(content);
-  } else if (const auto invalid_at = convert(content, "UTF-8", text.content)) {
-    base::require(is_ascii(text.content),
-                  "{} line {}: byte {:#04x} is not valid in UTF-8, but the text before it has characters in "
-                  "UTF-8; correct the line",
-                  what, line_at(content, *invalid_at), static_cast<unsigned char>(content[*invalid_at]));
-    text.content.clear();
-    const auto unknown = convert(content, "WINDOWS-1252", text.content);
-    base::require(!unknown,
-                  "{} line {}: byte {:#04x} belongs to no text in UTF-8 or Windows-1252, so "
-                  "this is a binary file, or a damaged one",
-                  what, line_at(content, unknown.value_or(0)),
-                  static_cast<unsigned char>(content[unknown.value_or(0)]));
-    text.encoding = "Windows-1252";
+std::string normalized(std::string text) {
+  std::size_t kept = std::min(text.find('\r'), text.size());
+  for (std::size_t at = kept; at < text.size();) {
+    const std::size_t end = std::min(text.find('\r', at + 1), text.size());
+    if (text[at + 1] == '\n') ++at;
+    text[at] = '\n';
+    std::char_traits<char>::move(&text[kept], &text[at], end - at);
+    kept += end - at;
+    at = end;
   }
-  if (text.content.starts_with("\xef\xbb\xbf")) text.content.erase(0, 3);
-  if (const std::size_t zero = text.content.find('\0'); zero != std::string::npos)
-    base::fail<InvalidArgument>("{} line {}: found a NUL character; correct the line", what,
-                                line_at(text.content, zero));
-  return text;
+  text.resize(kept);
+  return map_outside_ascii(std::move(text), UTF8PROC_STABLE | UTF8PROC_COMPOSE | UTF8PROC_IGNORE);
+}
+
+std::string simplified(std::string text, std::int32_t (*change)(std::int32_t, void*)) {
+  text = map_outside_ascii(std::move(text), UTF8PROC_STABLE | UTF8PROC_COMPOSE | UTF8PROC_COMPAT);
+  return map_outside_ascii(std::move(text), 0, change);
 }
 
 std::string_view take_line(std::string_view& text) {
@@ -169,6 +174,9 @@ std::string shown(std::string_view text) {
   std::string out(text.substr(0, end));
   std::ranges::replace_if(
       out, [](char c) { return static_cast<unsigned char>(c) < 0x20 || c == '\x7f'; }, ' ');
+  // Terminals also obey the control characters from U+0080 to U+009F.
+  out = map_outside_ascii(std::move(out), 0,
+                          [](std::int32_t c, void*) { return c >= 0x80 && c < 0xa0 ? 32 : c; });
   return end < text.size() ? out + "…" : out;
 }
 
@@ -178,68 +186,55 @@ std::string shown_list(std::span<const std::string> items) {
   return fmt::format("{} and {} more", fmt::join(items.first(max_items), ", "), items.size() - max_items);
 }
 
-std::string lower_case(std::string text) {
+std::string lower_case(std::string text, Letters letters) {
   for (char& c : text) c = c >= 'A' && c <= 'Z' ? static_cast<char>(c - 'A' + 'a') : c;
-  return text;
+  if (letters == Letters::ascii) return text;
+  return map_outside_ascii(std::move(text), 0, [](std::int32_t c, void*) { return utf8proc_tolower(c); });
 }
 
-std::string decompress(std::span<const unsigned char> compressed, const std::string& what) {
-  z_stream stream{};
-  // Adding 16 selects the gzip format, whose checksum zlib then verifies.
-  base::require(inflateInit2(&stream, 15 + 16) == Z_OK,
-                "{}: zlib cannot start decompression; is there enough memory?", what);
-  const std::unique_ptr<z_stream, EndInflate> guard(&stream);
-  stream.next_in = const_cast<unsigned char*>(compressed.data());  // zlib reads it only
-  // zlib counts in 32 bits, so a large file is given in parts.
-  const auto left = [&] {
-    return static_cast<std::size_t>(compressed.data() + compressed.size() - stream.next_in);
-  };
-  std::string content;
-  std::array<unsigned char, 65536> chunk{};
-  // A file has one or more members, for example after `gzip >> file.gz`.
-  for (std::size_t member = 1; left() > 0; ++member) {
-    const std::size_t begin = compressed.size() - left();
-    base::require(member == 1 || (left() >= 2 && stream.next_in[0] == 0x1f && stream.next_in[1] == 0x8b),
-                  "{}: byte {} is past the end of the compressed data, but begins no other gzip member; "
-                  "{} bytes cannot be read. Compress the file again",
-                  what, begin, left());
-    base::require(inflateReset(&stream) == Z_OK, "{}: zlib cannot start decompression", what);
-    int status = Z_OK;
-    while (status == Z_OK) {
-      stream.avail_in = static_cast<unsigned>(std::min<std::size_t>(left(), 1U << 30U));
-      stream.next_out = chunk.data();
-      stream.avail_out = chunk.size();
-      status = inflate(&stream, Z_NO_FLUSH);
-      content.append(reinterpret_cast<const char*>(chunk.data()), chunk.size() - stream.avail_out);
-      if (content.size() % (16U << 20U) < chunk.size()) base::require_some_memory(what);
-      // Without this, data that end too early would cause an endless loop.
-      if (status == Z_OK && left() == 0 && stream.avail_out > 0) status = Z_BUF_ERROR;
-    }
-    base::require(status == Z_STREAM_END,
-                  "{}: the compressed data are {} after {} decompressed bytes; download the file again", what,
-                  status == Z_BUF_ERROR ? "cut short" : "damaged", content.size());
-  }
-  return content;
+double memory_per_byte(std::string_view begin) {
+  if (begin.size() < 4) return 0;
+  if (begin[0] == '\0') return 1 + sizeof(float);  // IDX: each byte is a value
+  const auto delimiters =
+      std::ranges::count_if(begin, [](char c) { return c == ',' || c == ';' || c == '\t' || c == '\n'; });
+  // A table has each value as f64 and then as f32, and a line number for each row.
+  constexpr double value_bytes = 14;
+  return 1 + value_bytes * static_cast<double>(delimiters) / static_cast<double>(begin.size());
 }
 
-std::string read_file(const std::string& path) {
+std::string read_file(const std::string& path, double max_bytes, double (*per_byte)(std::string_view)) {
   std::error_code error;
   base::require(!std::filesystem::is_directory(path, error), "'{}' is a directory, not a file", path);
-  errno = 0;
-  std::ifstream file(path, std::ios::binary);
+  const std::unique_ptr<gzFile_s, CloseFile> file(gzopen(path.c_str(), "rbe"));
   if (!file) base::fail<InvalidArgument>("cannot open '{}': {}", path, base::errno_text(errno));
+  const bool is_compressed = gzdirect(file.get()) == 0;
   std::string content;
   const std::uintmax_t size = std::filesystem::file_size(path, error);  // a pipe has none
   if (!error) content.reserve(size);
   base::prefer_huge_pages(content.data(), content.capacity());
-  for (std::array<char, 1 << 16> part; file.read(part.data(), part.size()).gcount() > 0;)
-    content.append(part.data(), static_cast<std::size_t>(file.gcount()));
-  if (file.bad()) base::fail<SystemError>("cannot read '{}': {}", path, base::errno_text(errno));
-  // The contents decide, not the name: gzip files begin with these two bytes.
-  const bool gzip = content.size() >= 2 && content[0] == '\x1f' && content[1] == '\x8b';
-  if (!gzip) return content;
-  return decompress({reinterpret_cast<const unsigned char*>(content.data()), content.size()},
-                    fmt::format("'{}'", path));
+  std::array<char, part_bytes> part{};
+  double factor = 0;
+  for (int read = 0; (read = gzread(file.get(), part.data(), part.size())) > 0;) {
+    content.append(part.data(), static_cast<std::size_t>(read));
+    if (!is_compressed && !error) continue;
+    if (factor == 0) factor = per_byte(content);
+    if (factor * static_cast<double>(content.size()) > max_bytes)
+      base::fail<SystemError>(
+          "'{}' is too large: its first {} alone would need more than the {} of memory that this process "
+          "has; "
+          "use a smaller file, or a node with more memory",
+          path, base::text_of_bytes(static_cast<double>(content.size())), base::text_of_bytes(max_bytes));
+    if (content.size() % (16U << 20U) == 0) base::require_some_memory(fmt::format("'{}'", path));
+  }
+  int status = Z_OK;
+  gzerror(file.get(), &status);
+  if (status == Z_ERRNO) base::fail<SystemError>("cannot read '{}': {}", path, base::errno_text(errno));
+  base::require(status == Z_OK,
+                "'{}': the compressed data are {} after {} decompressed bytes; download the file again", path,
+                status == Z_BUF_ERROR ? "cut short" : "damaged", content.size());
+  base::require(!is_compressed || error || std::cmp_equal(gzoffset(file.get()), size),
+                "'{}' goes on after the end of its compressed data; compress the file again", path);
+  return content;
 }
 
 }  // namespace tutti::data

@@ -1,5 +1,7 @@
 #include "data/words.hpp"
 
+#include <utf8proc.h>
+
 #include <algorithm>
 #include <cstddef>
 #include <map>
@@ -15,6 +17,15 @@ bool is_part_of_word(char c) {
          static_cast<unsigned char>(c) >= 0x80;
 }
 
+/// Replaces typographic punctuation and spaces by those of ASCII, and capital letters by small ones.
+std::int32_t plain_character(std::int32_t c, void* /*unused*/) {
+  if (c < 0x80) return c;
+  if (c == U'‘' || c == U'’') return '\'';
+  if (c == U'。') return '.';
+  const char category = utf8proc_category_string(c)[0];
+  return category == 'P' || category == 'Z' ? ' ' : utf8proc_tolower(c);
+}
+
 /// Returns the number of a word, or 0 if the vocabulary does not contain it.
 std::uint32_t number_in(const std::vector<std::string>& vocabulary, const std::string& word) {
   const auto found = std::ranges::lower_bound(vocabulary, word);
@@ -24,7 +35,8 @@ std::uint32_t number_in(const std::vector<std::string>& vocabulary, const std::s
 
 }  // namespace
 
-std::vector<std::string> words_of(std::string text) {
+std::vector<std::string> words_of(std::string text, bool normalize) {
+  if (normalize) text = simplified(std::move(text), plain_character);
   text = lower_case(std::move(text));
   std::vector<std::string> words;
   for (auto at = text.begin(); at != text.end();) {
@@ -54,8 +66,8 @@ NumberedWords number_words(const std::vector<std::string>& words) {
   return all;
 }
 
-Inputs word_inputs(std::string content, const Format& format, const std::string& what) {
-  const std::vector<std::string> words = words_of(to_utf8(std::move(content), what).content);
+Inputs word_inputs(std::string text, const Format& format, const std::string& what) {
+  const std::vector<std::string> words = words_of(std::move(text), format.reading.normalize);
   const std::size_t length = format.features.size();
   base::require(words.size() >= length, "{} has {} words; the model needs {} to predict the next one", what,
                 words.size(), length);

@@ -17,9 +17,10 @@ struct NumberedWords {
   std::vector<std::uint32_t> numbers;  ///< the whole text
 };
 
-/// Divides a text into words. Case does not matter. A word consists of letters, digits, apostrophes and all
-/// characters outside of ASCII. Each of . , ; : ! and ? is a word, too; other characters only separate words.
-std::vector<std::string> words_of(std::string text);
+/// Divides a text into words. Case does not matter. A word consists of letters, digits, apostrophes and the
+/// symbols outside of ASCII. Each of . , ; : ! and ? is a word, too; other characters only separate words.
+/// Without `normalize`, all characters outside of ASCII count as letters that have no case.
+std::vector<std::string> words_of(std::string text, bool normalize = true);
 
 /// Numbers the words of a text. The size of the vocabulary is a multiple of 240. So 1 to 6, 8, 10, 12, 15 or
 /// 16 ranks can have equal parts of it.
@@ -27,6 +28,6 @@ NumberedWords number_words(const std::vector<std::string>& words);
 
 /// Returns an input for each place in a text that follows enough words: these words. In `rows`, the last of
 /// them is numbered from 1. Throws InvalidArgument if the text is too short. `what` is a name for it.
-Inputs word_inputs(std::string content, const Format& format, const std::string& what);
+Inputs word_inputs(std::string text, const Format& format, const std::string& what);
 
 }  // namespace tutti::data

@@ -5,6 +5,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <optional>
 #include <utility>
@@ -119,10 +120,11 @@ class Process {
   MembershipOptions membership_options(Rank expected_ranks) {
     const data::Split& data = setup_.replica().data();
     base::Settings identity = shared_settings(options_);
-    // The store says which run it is, so sites may keep their files where they like.
-    std::erase_if(identity, [](const auto& setting) {
-      return setting.first == "--output-dir" || setting.first == "--resume" || setting.first == "--overwrite";
-    });
+    // The store says which run it is, so sites may keep their files where they like. The hash of the data
+    // shows whether they have read them in the same way.
+    static constexpr std::array own{"--output-dir", "--resume",  "--overwrite", "--categorical",
+                                    "--header",     "--missing", "--encoding",  "--normalize"};
+    std::erase_if(identity, [](const auto& setting) { return std::ranges::contains(own, setting.first); });
     identity.emplace_back("data of", data.identity());
     const std::size_t max_ranks =
         std::min({options_.shards > 0 ? options_.shards : options_.global_batch_size, data.train.samples(),

@@ -19,6 +19,19 @@ TUTTI_OPTION(std::string, label, "", "COLUMN", "Data", replay,
 TUTTI_OPTION(std::string, ignore, "", "COLUMNS", "Data", replay,
              "Leave out these CSV columns, for example city,3. Text columns with many distinct values are "
              "always left out. Columns of row numbers are left out unless the list contains the word none")
+TUTTI_OPTION(std::string, categorical, "", "COLUMNS", "Data", inherited,
+             "Treat these CSV columns as categories, even if they contain numbers or many distinct values")
+TUTTI_OPTION(std::string, header, "auto", "LINE", "Data", inherited,
+             "The line of a CSV file that names the columns, counted from 1, or none. Earlier lines are "
+             "skipped")
+TUTTI_OPTION(std::string, missing, "auto", "WORDS", "Data", inherited,
+             "The cells of a CSV file that mean a missing value, besides empty ones, for example NA,-999. "
+             "The word usual stands for NA, None, ? and the like. auto means the same, except in text labels")
+TUTTI_OPTION(std::string, encoding, "utf-8", "NAME", "Data", inherited,
+             "The encoding of a table or text without a byte order mark, for example windows-1252 or gbk")
+TUTTI_OPTION(bool, normalize, true, "", "Data", inherited,
+             "Read text that looks the same as the same, whatever its line ends, the form of its accents "
+             "and its invisible characters")
 TUTTI_OPTION(bool, standardize, true, "", "Data", replay,
              "Scale the numeric features and regression targets of a table to mean 0 and variance 1. "
              "Sparse features of a LIBSVM file are scaled to a maximum magnitude of 1")

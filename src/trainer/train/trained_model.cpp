@@ -13,21 +13,13 @@
 #include "base/error.hpp"
 #include "base/json.hpp"
 #include "model/shape.hpp"
+#include "train/checkpoints/checkpoint.hpp"
 #include "train/checkpoints/stored_options.hpp"
 
 namespace tutti::train {
 namespace {
 
 constexpr std::size_t predictions_per_batch = 1024;
-
-data::Format format_in(const State& checkpoint) {
-  try {
-    return data::format_from(base::Json::parse(checkpoint.text("data_format")));
-  } catch (const base::Json::Error& error) {
-    base::fail<InvalidArgument>("the entry 'data_format' of {} is invalid: {}", checkpoint.origin(),
-                                error.what());
-  }
-}
 
 void softmax_in_place(std::span<float> outputs) {
   const float highest = *std::ranges::max_element(outputs);

@@ -2,11 +2,46 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <string>
+
 #include "base/error.hpp"
+#include "base/json.hpp"
 #include "base/state.hpp"
+#include "data/format.hpp"
 #include "synchronizer/state_format.hpp"
 
 namespace tutti::train {
+namespace {
+
+/// Sets the options with which the data are read as they were in version 1, which had none for that.
+void state_reading_of_version_1(State& state) {
+  if (!state.contains("data_format")) return;
+  data::Format format = format_in(state);
+  if (format.height > 0) return;
+  format.reading.encoding = "utf-8,windows-1252";
+  format.reading.normalize = false;
+  state.set("options/--encoding", format.reading.encoding);
+  state.set("options/--normalize", "off");
+  if (!format.separator.empty()) {
+    format.reading.missing = "usual";
+    state.set("options/--missing", format.reading.missing);
+    // This concerns only the training file. The header of further files was always detected.
+    state.set("options/--header", std::ranges::all_of(format.columns, &std::string::empty) ? "none" : "1");
+  }
+  state.set("data_format", to_json(format).dump_sorted());
+}
+
+}  // namespace
+
+data::Format format_in(const State& checkpoint) {
+  try {
+    return data::format_from(base::Json::parse(checkpoint.text("data_format")));
+  } catch (const base::Json::Error& error) {
+    base::fail<InvalidArgument>("the entry 'data_format' of {} is invalid: {}", checkpoint.origin(),
+                                error.what());
+  }
+}
 
 void upgrade_checkpoint(State& state) {
   const std::uint64_t version = base::version_of(state, training_format);
@@ -30,6 +65,7 @@ void upgrade_checkpoint(State& state) {
   for (const char* const flag : {"--lr", "--momentum"}) {
     if (option_in(state, flag) == "auto") state.set_integer(fmt::format("{}{}", automatic_prefix, flag), 1);
   }
+  state_reading_of_version_1(state);
   base::stamp(state, training_format);
 }
 

@@ -5,6 +5,7 @@
 
 #include "base/stored_format.hpp"
 #include "checkpoints/directory.hpp"
+#include "data/format.hpp"
 #include "synchronizer/setting.hpp"
 #include "tutti/state.hpp"
 
@@ -35,6 +36,9 @@ void add_codec_state(State& checkpoint, State codec);
 
 /// Returns the value of an option in the run that wrote the checkpoint. Empty if it is unknown.
 std::string option_in(const State& checkpoint, std::string_view flag);
+
+/// Returns how the training data were read. Throws InvalidArgument if that entry is missing or damaged.
+data::Format format_in(const State& checkpoint);
 
 /// Returns --sync and --codec of the run that wrote the checkpoint.
 synchronizer::Setting setting_in(const State& checkpoint);

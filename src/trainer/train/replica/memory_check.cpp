@@ -7,6 +7,8 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "data/dataset.hpp"
+#include "data/text.hpp"
 #include "train/agreement.hpp"
 #include "train/options.hpp"
 
@@ -16,8 +18,8 @@ namespace {
 constexpr std::string_view memory_advice =
     "use fewer ranks on a node, a node with more memory, or a higher limit";
 
-/// Estimates the memory for reading a file: its content and its values. For a compressed file this is only
-/// the content.
+/// Estimates the memory for reading a file: its content and its values. A compressed file counts with its
+/// own size here, and is checked again while it is read.
 double bytes_to_read(const std::filesystem::path& path) {
   std::error_code error;
   const auto size = static_cast<double>(std::filesystem::file_size(path, error));
@@ -26,13 +28,7 @@ double bytes_to_read(const std::filesystem::path& path) {
   file.read(begin.data(), begin.size());
   const auto read = static_cast<std::size_t>(file.gcount());
   if (error || read < 4 || begin[0] == '\x1f') return error ? 0 : size;
-  if (begin[0] == '\0') return size + sizeof(float) * size;  // IDX: each byte is a value
-  const auto delimiters =
-      std::count_if(begin.begin(), begin.begin() + static_cast<std::ptrdiff_t>(read),
-                    [](char c) { return c == ',' || c == ';' || c == '\t' || c == '\n'; });
-  // A table has each value as f64 and then as f32, and a line number for each row.
-  constexpr double value_bytes = 14;
-  return size + value_bytes * size * static_cast<double>(delimiters) / static_cast<double>(read);
+  return size * data::memory_per_byte({begin.data(), read});
 }
 
 }  // namespace
@@ -64,10 +60,9 @@ void MemoryCheck::require_data(const std::string& source, std::size_t ranks) con
   if (source == "digits" || source == "fashion-mnist") return;
   std::error_code error;
   double bytes = 0;
-  // Each character of a text is a feature and a label.
   const auto text = data::text_source(source);
   if (text && std::filesystem::is_regular_file(text->file, error))
-    bytes = 9 * static_cast<double>(std::filesystem::file_size(text->file, error));
+    bytes = data::memory_per_text_byte * static_cast<double>(std::filesystem::file_size(text->file, error));
   if (std::filesystem::is_regular_file(source, error)) bytes = bytes_to_read(source);
   if (std::filesystem::is_directory(source, error)) {
     for (const auto& entry : std::filesystem::directory_iterator(source, error)) {

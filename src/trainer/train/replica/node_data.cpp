@@ -236,6 +236,8 @@ data::Split read_data(const TrainOptions& options, const MemoryCheck& memory, st
                      .label = options.label,
                      .regression = options.loss == "squared" && options.data != "digits",
                      .ignore = options.ignore,
+                     .categorical = options.categorical,
+                     .reading = {options.encoding, options.normalize, options.header, options.missing},
                      .standardize = options.standardize,
                      .max_bytes = memory.part() * static_cast<double>(ranks)});
 }

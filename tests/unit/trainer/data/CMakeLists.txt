@@ -1,1 +1,1 @@
-tutti_test(test_data LONG SOURCES augment_test.cpp characters_test.cpp columns_test.cpp csv_test.cpp digits_test.cpp format_test.cpp idx_test.cpp libsvm_test.cpp order_test.cpp samples_test.cpp source_test.cpp words_test.cpp LAYERS data LIBRARIES ZLIB::ZLIB)
+tutti_test(test_data LONG SOURCES augment_test.cpp characters_test.cpp columns_test.cpp csv_test.cpp digits_test.cpp format_test.cpp idx_test.cpp libsvm_test.cpp order_test.cpp reading_test.cpp samples_test.cpp source_test.cpp text_test.cpp words_test.cpp LAYERS data LIBRARIES ZLIB::ZLIB)

@@ -67,7 +67,7 @@ TEST_CASE("texts that cannot be used are refused") {
   refuses(std::string(100, 'a') + std::string(28, 'b'), "it has 128 characters, but");
   refuses(std::string(200, 'a'), "has only one character");
   refuses(std::string(200, '\0'), "binary file");
-  refuses("Müller\nM\xfcller", "line 2: byte 0xfc is not valid in UTF-8");
+  refuses("Müller\nM\xfcller", "line 2: byte 0xfc is not valid in utf-8");
   std::string many;
   for (int i = 0; i < 1001; ++i)
     many += {static_cast<char>(0xe4 + i / 4096), static_cast<char>(0x80 + i / 64),

@@ -12,7 +12,6 @@
 #include "data/header.hpp"
 #include "data/order.hpp"
 #include "data/table.hpp"
-#include "data/text.hpp"
 #include "support/amount.hpp"
 #include "support/catch.hpp"
 #include "support/folder.hpp"
@@ -185,28 +184,6 @@ TEST_CASE("a dash is a missing value, or a class beside '+'") {
   const Table gaps = parse_table("1,-\n2,no\n-,yes\n4,no\n", "f");
   CHECK(gaps.columns[1].is_missing(0));
   CHECK(gaps.columns[0].is_missing(2));
-}
-
-TEST_CASE("text in other encodings is converted, and binary files are named") {
-  CHECK(to_text("\xef\xbb\xbf"
-                "a",
-                "f")
-            .content == "a");
-  CHECK(to_text(std::string("1\0,\0"
-                            "2\0\n\0",
-                            8),
-                "f")
-            .content == "1,2\n");
-  CHECK(to_text("M\xfcller", "f").content == "Müller");
-  CHECK(to_text("M\xfcller", "f").encoding == "Windows-1252");
-  CHECK(to_text("Müller", "f").encoding.empty());
-  CHECK_THROWS_WITH(to_text("Müller\nM\xfcller", "'f'"),
-                    ContainsSubstring("'f' line 2: byte 0xfc is not valid"));
-  CHECK_THROWS_WITH(to_text("PK\x03\x04", "'f'"), ContainsSubstring("an Excel or OpenDocument table"));
-  CHECK_THROWS_WITH(to_text(std::string("12\r3\0", 5), "'f'"),
-                    ContainsSubstring("'f' line 2: found a zero byte"));
-  CHECK(shown(std::string("a\0b\n", 4)) == "a b ");
-  CHECK(shown(std::string(39, 'a') + "üb") == std::string(39, 'a') + "…");
 }
 
 TEST_CASE("a table reads the same whether or not its cells are in quotes") {

@@ -39,7 +39,7 @@ TEST_CASE("malformed LIBSVM lines are named") {
   CHECK_THROWS_WITH(parse("1,2 1:1"), ContainsSubstring("line 2: found '1,2'; expected a single number"));
   CHECK_THROWS_WITH(parse("1 3:1 3:2"), ContainsSubstring("line 2: index 3 occurs twice"));
   for (const char* times : {"0\t0:30\t0:15\t0\n", "0\t8:30\t9:15\t0\n"})
-    CHECK_THROWS_WITH(parse_libsvm(times, "f", 1000), ContainsSubstring("give it a header"));
+    CHECK_THROWS_WITH(parse_libsvm(times, "f", 1000), ContainsSubstring("pass --header none"));
 }
 
 TEST_CASE("new LIBSVM inputs may lack labels, and have fewer or more indices") {
@@ -56,7 +56,7 @@ TEST_CASE("new LIBSVM inputs may lack labels, and have fewer or more indices") {
   CHECK_THROWS_WITH(read_inputs(folder.write("new", "1,2,3\n"), format), ContainsSubstring("LIBSVM"));
   CHECK_THROWS_WITH(read_inputs(options.source, load({}).format), ContainsSubstring("expected a CSV file"));
   options.label = "2";
-  CHECK_THROWS_WITH(load(options), ContainsSubstring("--label and --ignore are for CSV files"));
+  CHECK_THROWS_WITH(load(options), ContainsSubstring("--label 2 is for CSV files"));
 }
 
 TEST_CASE("a LIBSVM feature without zeros is standardized as in a CSV file") {

@@ -232,7 +232,10 @@ TEST_CASE("a missing label is not a class, however it is written") {
                             : texts      ? (i % 2 == 0 ? "no" : "yes")
                             : i % 2 == 0 ? "0"
                                          : "1");
-      const Split split = load(csv(folder.write("d.csv", text)));
+      SourceOptions options = csv(folder.write("d.csv", text));
+      if (texts && std::string_view("# ").find(missing[0]) == std::string_view::npos && missing[0] != '\0')
+        options.reading.missing = "usual";  // such a word may be a class
+      const Split split = load(options);
       CHECK(split.train.classes == 2);
       CHECK_THAT(split.summary, ContainsSubstring("skipped 6 rows without a label, first in line 5"));
     }

@@ -24,7 +24,7 @@ Split load_words(const std::string& path, const std::string& options = "") {
 
 TEST_CASE("a text is divided into words and punctuation marks") {
   CHECK(words_of("It's 3 o'clock -- \"Über\"(b), NOW!?") ==
-        std::vector<std::string>{"it's", "3", "o'clock", "Über", "b", ",", "now", "!", "?"});
+        std::vector<std::string>{"it's", "3", "o'clock", "über", "b", ",", "now", "!", "?"});
   CHECK(words_of(" \n-").empty());
 }
 

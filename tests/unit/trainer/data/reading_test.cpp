@@ -1,0 +1,204 @@
+// The options that say how a table is written, and the doubts that ask for them.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "data/dataset.hpp"
+#include "data/limits.hpp"
+#include "support/catch.hpp"
+#include "support/folder.hpp"
+
+using namespace tutti;
+using namespace tutti::data;
+
+namespace {
+
+using Strings = std::vector<std::string>;
+
+Split read_csv(const std::string& text, SourceOptions options = {}) {
+  const Folder folder;
+  options.source = folder.write("t.csv", text);
+  return load(options);
+}
+
+Inputs read_further(const std::string& text, const Split& split, const FileOptions& options = {}) {
+  const Folder folder;
+  return read_inputs(folder.write("new.csv", text), format_from(to_json(split.format)), options);
+}
+
+std::string lines_from(const std::function<std::string(std::size_t)>& line, std::size_t count = 60) {
+  std::string text;
+  for (std::size_t i = 0; i < count; ++i) text += line(i) + "\n";
+  return text;
+}
+
+/// Sixty rows of three numbers and one of the labels.
+std::string labeled_with(const Strings& labels) {
+  return lines_from([&](std::size_t i) {
+    return fmt::format("{}.5,{}.25,{},{}", i % 7, i % 5, i % 11, labels[i % labels.size()]);
+  });
+}
+
+}  // namespace
+
+TEST_CASE("titles above the header are skipped, in the training data and in further files") {
+  const std::string table = "a,b,c,kind\n" + labeled_with({"oak", "elm"});
+  const Split clean = read_csv(table);
+  for (const std::string title :
+       {"Leaves in May,,,\n,,,\n", "Leaves\n\n", "Leaves, May\nDate:,2027-05-01,,\n", ",,,\n"}) {
+    INFO(title);
+    CHECK(read_csv(title + table).hash == clean.hash);
+    CHECK(read_further(title + table, clean).x == read_further(table, clean).x);
+  }
+  const std::string groups = "size,size,age,tree\n";
+  CHECK_THROWS_WITH(read_csv(groups + table), ContainsSubstring("pass --header 2"));
+  const Split split = read_csv(groups + table, {.reading = {.header = "2"}});
+  CHECK(split.hash == clean.hash);
+  for (const std::string& text : {table, groups + table})
+    CHECK(read_further(text, split).x == read_further(table, clean).x);
+  CHECK(read_further("5\" pots\n" + table, clean, {.header = "2"}).rows.size() == 60);
+  CHECK_THROWS_WITH(read_csv("Leaves\n" + labeled_with({"0", "1"})), ContainsSubstring("with --header"));
+  CHECK_THROWS_WITH(read_csv("Leaves\n" + table, {.reading = {.header = "1"}}),
+                    ContainsSubstring("line 1: --header 1 has 1 names, but most rows have 4 values"));
+  CHECK_THROWS_WITH(read_csv(table, {.reading = {.header = "0"}}),
+                    ContainsSubstring("--header '0': expected"));
+}
+
+TEST_CASE("a first row that may be a header of numbers needs --header") {
+  for (const Strings& labels : {Strings{"apple", "pear"}, Strings{"0", "1"}}) {
+    const std::string body = labeled_with(labels);
+    const Split clean = read_csv(body);
+    for (const std::string header :
+         {"400,402,404,class\n", "7,30,1,class\n", "2000,2005,2010,2015\n", "9,7,5,3\n"}) {
+      INFO(header << labels[0]);
+      CHECK_THROWS_WITH(read_csv(header + body), ContainsSubstring("pass --header 1"));
+      const Split split = read_csv(header + body, {.reading = {.header = "1"}});
+      CHECK(split.hash == clean.hash);
+      for (const std::string& text : {body, header + body})
+        CHECK(read_further(text, split).x == read_further(body, clean).x);
+    }
+  }
+  const std::string counted = "0,1,2,3\n" + labeled_with({"3", "4"});
+  const Split split = read_csv(counted, {.reading = {.header = "none"}});
+  CHECK(split.train.samples() + split.test.samples() == 61);
+  CHECK(read_further(counted, split).rows.size() == 61);
+}
+
+TEST_CASE("None is a class among text labels, and other frequent words need --missing") {
+  const auto classes = [](const Strings& labels, const std::string& missing = "auto") {
+    return read_csv(labeled_with(labels), {.reading = {.missing = missing}}).format.classes;
+  };
+  CHECK(classes({"None", "Apnea", "", "none", "None"}) == Strings{"Apnea", "None"});
+  CHECK(classes({"None", "Apnea", "Insomnia"}, "usual") == Strings{"Apnea", "Insomnia"});
+  CHECK(classes({"None", "0", "1"}) == Strings{"0", "1"});
+  for (const std::string word : {"NA", "null", "N/A", "-", "?"}) {
+    CHECK_THROWS_WITH(
+        classes({word, "eu", "sa"}),
+        ContainsSubstring("the label '" + word + "' is in 20 of 60 rows") && ContainsSubstring("--missing"));
+    CHECK(classes({word, "yes", "zero"}, "") == Strings{word, "yes", "zero"});
+    CHECK(classes({word, "eu", "sa"}, word) == Strings{"eu", "sa"});
+  }
+  CHECK_THAT(read_csv(labeled_with({"eu", "sa"}) + "1,1,1,NA\n").summary,
+             ContainsSubstring("skipped 1 row without a label, first in line 61 (--missing includes 'NA')"));
+}
+
+TEST_CASE("the words and numbers of --missing count as empty cells") {
+  const auto with_gaps = [](const Strings& gaps) {
+    return lines_from(
+        [&](std::size_t i) {
+          return fmt::format("{},{},{}", i % 3 == 0 ? gaps[i / 3 % gaps.size()] : std::to_string(i), i % 7,
+                             i % 2);
+        },
+        300);
+  };
+  const Split clean = read_csv(with_gaps({""}));
+  const std::string text = with_gaps({"unknown", "-999", "-999.0", "NA"});
+  CHECK_THROWS_WITH(read_csv(text), ContainsSubstring("--missing"));
+  const Split split = read_csv(text, {.reading = {.missing = "usual, -999,unknown"}});
+  CHECK(split.hash == clean.hash);
+  CHECK(read_further(text, split).x == read_further(with_gaps({""}), clean).x);
+}
+
+TEST_CASE("--categorical keeps columns of numbers, and columns with hundreds of values") {
+  const std::string text =
+      "\"shop, no\",town,y\n" +
+      lines_from([](std::size_t i) { return fmt::format("{},t{},{}", i % 300, i % 200, i % 2); }, 3000);
+  CHECK_THAT(read_csv(text).summary,
+             ContainsSubstring("200 different values such as 't0' (--categorical keeps it)"));
+  CHECK(read_csv(text, {.categorical = "1,town"}).train.features == 500);
+  CHECK(read_csv(text, {.ignore = "Shop, No", .categorical = "town"}).train.features == 200);
+  const Split split = read_csv(text, {.categorical = "shop, no"});
+  const Inputs inputs = read_further("\"shop, no\"\n17.0\n", split);
+  REQUIRE(std::ranges::count(inputs.x, 1.0F) == 1);
+  CHECK(split.format
+            .categories[static_cast<std::size_t>(std::ranges::find(inputs.x, 1.0F) - inputs.x.begin())] ==
+        "17");
+  CHECK_THROWS_WITH(read_csv(text, {.ignore = "2", .categorical = "town"}),
+                    ContainsSubstring("both name column 2"));
+  CHECK_THROWS_WITH(load({.categorical = "1"}),
+                    ContainsSubstring("--categorical 1: only tables have columns"));
+}
+
+TEST_CASE("categories that differ only in capital letters are one, unless they may be symbols") {
+  const auto table = [](const Strings& categories) {
+    return lines_from(
+        [&](std::size_t i) { return fmt::format("{},{}", categories[i % categories.size()], i % 2); });
+  };
+  const std::string clean = table({"grün", "grün", "grün", "Red"});
+  const std::string mixed = table({"grün", "GRÜN", "grün", "Red"});
+  CHECK(read_csv(mixed).hash == read_csv(clean).hash);
+  CHECK(read_further("RED\nGrün\n", read_csv(clean)).x == std::vector<float>{1, 0, 0, 1});
+  CHECK(read_csv(mixed, {.reading = {.normalize = false}}).train.features == 3);
+  CHECK(read_csv(table({"Co", "CO"})).train.features == 2);
+}
+
+TEST_CASE("categories that look like numbers get a hint, and the minus sign of Unicode is read") {
+  const auto summary = [](const std::string& before, const std::string& after) {
+    return read_csv(lines_from([&](std::size_t i) {
+             return fmt::format("{}{}{},{}", before, 1 + i % 9, after, i % 2);
+           }))
+        .summary;
+  };
+  for (const std::string& text : {summary("", "%"), summary("", " kg"), summary("€", "")})
+    CHECK_THAT(text, ContainsSubstring("if they are numbers, remove units"));
+  for (const std::string& text : {summary("B", ""), summary("", "-19")})
+    CHECK_THAT(text, !ContainsSubstring("units"));
+  CHECK(summary("\u2212", "") == summary("-", ""));
+}
+
+TEST_CASE("a table has the same classes in every encoding, and further files may have another one") {
+  const Split clean = read_csv("größe,b,c,y\n" + labeled_with({"café", "thé"}));
+  const std::string header =
+      "gr\xf6\xdf"
+      "e,b,c,y\n";
+  const std::string western = header + labeled_with({"caf\xe9", "th\xe9"});
+  CHECK_THROWS_WITH(read_csv(western), ContainsSubstring("--encoding"));
+  const Split split = read_csv(western, {.reading = {.encoding = "windows-1252"}});
+  CHECK(split.hash == clean.hash);
+  CHECK(read_csv(labeled_with({"café", "thé", "cafe\u0301", "thé", "CAFÉ", "thé"})).hash == clean.hash);
+  for (const std::string& text : {western, "größe,b,c,y\n" + labeled_with({"café"})})
+    CHECK(read_further(text, split).x == read_further(western, clean, {.encoding = "latin1"}).x);
+  const std::string part = "a,b,c,y\n" + labeled_with({"no", "yes"});
+  CHECK(read_csv("\ufeff" + part + "\ufeff" + part).hash == read_csv(part + part).hash);
+}
+
+TEST_CASE("names of columns bring no terminal codes into messages") {
+  const std::string body = labeled_with({"no", "yes"});
+  const std::string colored = "\x1b[31mwidth,b,c,y\n" + body;
+  CHECK_THROWS_WITH(read_further(colored, read_csv("a,b,c,y\n" + body)),
+                    ContainsSubstring("found  [31mwidth, b"));
+  CHECK_THROWS_WITH(read_csv(colored, {.label = "[31mwidth"}),
+                    ContainsSubstring("did you mean ' [31mwidth'"));
+}
+
+TEST_CASE("tables beyond the limits are refused") {
+  CHECK_THROWS_WITH(read_csv(std::string(max_columns, ';')),
+                    ContainsSubstring("line 1: found more than 1000000 columns"));
+  const std::string text =
+      lines_from([](std::size_t i) { return fmt::format("{},{}", i, i % 2); }, max_categories + 1);
+  CHECK_THROWS_WITH(read_csv(text, {.categorical = "1"}),
+                    ContainsSubstring("10001 different values, but the limit of --categorical is 10000"));
+}
