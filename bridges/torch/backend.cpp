@@ -211,8 +211,8 @@ at::Tensor Backend::allocate(std::size_t bytes) {
 
 Backend::Handle Backend::start(Operation operation, Body body) {
   const bool counts = operation.type != c10d::OpType::UNKNOWN;  // those of tutti itself do not
-  Handle work = pytorch::start(group(), std::move(operation), std::move(body));
-  if (counts) ++operations_;
+  auto work = pytorch::start(group(), std::move(operation), std::move(body));
+  if (counts) work->set_sequence_number(++operations_);
   return work;
 }
 

@@ -131,7 +131,9 @@ c10::intrusive_ptr<MessageWork> Backend::message(c10d::OpType type, const char* 
   TORCH_CHECK_VALUE(tag >= 0, title, ": the tag must not be negative, but is ", tag);
   // A forked child can use neither the accelerator nor the send queue.
   with_errors_for_pytorch([&] { group_->require_own(title); });
-  return c10::make_intrusive<MessageWork>(group(), type, title, tensor);
+  auto work = c10::make_intrusive<MessageWork>(group(), type, title, tensor);
+  work->set_sequence_number(operations_);
+  return work;
 }
 
 Backend::Handle Backend::send(Tensors& tensors, int to, int tag) {

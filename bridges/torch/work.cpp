@@ -187,7 +187,7 @@ Body with_staging(const Operation& operation, Body body, Group& group, Staging& 
 class InlineWork final : public RecordedWork {
  public:
   InlineWork(Group& group, Connection& connection, Operation& operation, const Body& body)
-      : RecordedWork(group, operation.type, operation.title, operation.inputs),
+      : RecordedWork(group, operation.type, operation.title, operation.inputs, operation.timeout),
         outputs_(std::move(operation.outputs)) {
     end(execute(group, connection, body, {operation.inputs, outputs_}, operation.timeout));
   }
@@ -248,6 +248,15 @@ std::exception_ptr error_for_pytorch(const std::exception_ptr& error,
     return backend_error("the timeout of the process group or of this call has passed: " +
                          text.substr(0, text.rfind("; if the network")) +
                          "; init_process_group and new_group have the argument timeout");
+  } catch (const MismatchError& mismatch) {
+    // Without a disagreement, the error is that of a synchronizer, whose communicator no other thread has.
+    std::string text = mismatch.what();
+    if (disagreement && text.contains("in the same order"))
+      text +=
+          "; if a second thread uses this process group, as torch.distributed.checkpoint.async_save() does "
+          "by "
+          "default, give that thread a separate group from new_group()";
+    return backend_error(text);
   } catch (const Error& other) {
     return backend_error(other.what());
   } catch (...) {
@@ -275,7 +284,7 @@ void Extents::require_unchanged() const {
   TORCH_CHECK_WITH(DistBackendError, are_unchanged(), resized_message);
 }
 
-c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operation operation, Body body) {
+c10::intrusive_ptr<RecordedWork> start(const std::shared_ptr<Group>& group, Operation operation, Body body) {
   if (operation.type != c10d::OpType::_ALLREDUCE_SPARSE) {
     for (const at::Tensor& tensor : operation.inputs) require_readable(operation.title, tensor);
     if (operation.writes) {
@@ -285,7 +294,7 @@ c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operat
   const c10::Device device = common_device(operation.title, operation.inputs, operation.outputs);
   if (operation.timeout == c10d::kUnsetTimeout) operation.timeout = group->timeout();
   return with_errors_for_pytorch([&] {
-    c10::intrusive_ptr<c10d::Work> work;
+    c10::intrusive_ptr<RecordedWork> work;
     if (!operation.is_async && device.is_cpu()) {
       const std::shared_ptr<Connection> connection = group->connection(operation.title);
       const auto run = [&] { work = c10::make_intrusive<InlineWork>(*group, *connection, operation, body); };
@@ -298,10 +307,12 @@ c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operat
   });
 }
 
-RecordedWork::RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs)
+RecordedWork::RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs,
+                           std::chrono::milliseconds timeout)
     : c10d::Work(group.rank(), type,
                  at::hasCallbacks() ? (group.identity().backend + ":" + title).c_str() : nullptr,
-                 at::hasCallbacks() ? std::optional(inputs) : std::nullopt) {}
+                 at::hasCallbacks() ? std::optional(inputs) : std::nullopt),
+      timeout_(timeout) {}
 
 c10::intrusive_ptr<c10::ivalue::Future> RecordedWork::getFutureResult() {
   const std::scoped_lock lock(mutex_);  // inherited from c10d::Work
@@ -327,7 +338,7 @@ void RecordedWork::end(const std::exception_ptr& error) {
 }
 
 QueuedWork::QueuedWork(std::shared_ptr<Group> group, const Operation& operation, c10::Device device)
-    : RecordedWork(*group, operation.type, operation.title, operation.inputs),
+    : RecordedWork(*group, operation.type, operation.title, operation.inputs, operation.timeout),
       group_(std::move(group)),
       staging_(staging_for(operation.title, device)),
       future_(future_of_tensors(device)) {
@@ -399,7 +410,7 @@ c10::intrusive_ptr<c10::ivalue::Future> QueuedWork::getFuture() {
 
 MessageWork::MessageWork(std::shared_ptr<Group> group, c10d::OpType type, const char* title,
                          const at::Tensor& tensor)
-    : RecordedWork(*group, type, title, {tensor}),
+    : RecordedWork(*group, type, title, {tensor}, group->timeout()),
       group_(std::move(group)),
       tensor_(tensor),
       staging_(staging_for(title, tensor.device())),

@@ -89,21 +89,27 @@ class Extents {
 /// Executes an operation, or throws.
 using Body = std::function<void(Connection&, const Operands&)>;
 
-/// Checks the tensors of an operation and starts it. `body` executes it after all earlier ones of the group.
-/// If `body` throws, the returned handle reports the error.
-c10::intrusive_ptr<c10d::Work> start(const std::shared_ptr<Group>& group, Operation operation, Body body);
-
 /// Base class of the work handles. It records a profiler range, such as "tutti:all_reduce", and provides the
 /// future that tells the flight recorder when the operation completes.
 class RecordedWork : public c10d::Work {
  public:
-  // Older versions of PyTorch do not declare this function.
+  // Older versions of PyTorch may not declare these two functions.
   bool hasFutureResult() const { return true; }
+
+  std::chrono::milliseconds getTimeout() const { return timeout_; }
+
+  /// The number of collectives that the group has started, up to and including this one. Messages do not
+  /// count, so that the numbers are equal on all ranks.
+  std::uint64_t getSequencenumber() const override { return sequence_number_; }
+
+  /// Call it before the program gets the handle.
+  void set_sequence_number(std::uint64_t number) { sequence_number_ = number; }
 
   c10::intrusive_ptr<c10::ivalue::Future> getFutureResult() override;
 
  protected:
-  RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs);
+  RecordedWork(const Group& group, c10d::OpType type, const char* title, const Tensors& inputs,
+               std::chrono::milliseconds timeout);
 
   /// Ends the range now. An operation that can outlast its call must do this before it starts: the profiler
   /// frees its events when it stops, and a range that ends after that writes to the freed memory.
@@ -114,7 +120,13 @@ class RecordedWork : public c10d::Work {
 
  private:
   c10::intrusive_ptr<c10::ivalue::Future> outcome_;  ///< null until somebody asks for it
+  std::chrono::milliseconds timeout_;
+  std::uint64_t sequence_number_ = 0;
 };
+
+/// Checks the tensors of an operation and starts it. `body` executes it after all earlier ones of the group.
+/// If `body` throws, the returned handle reports the error.
+c10::intrusive_ptr<RecordedWork> start(const std::shared_ptr<Group>& group, Operation operation, Body body);
 
 /// Work handle of a collective that runs on a worker thread: an asynchronous one, one with tensors on an
 /// accelerator, or a blocking one on a busy group. Its future holds the output tensors. Thread-safe.

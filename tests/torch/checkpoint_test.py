@@ -642,6 +642,27 @@ def test_an_evaluation_may_overlap_with_an_asynchronous_save(tmp_path):
     run_ranks(3, body)
 
 
+def test_an_asynchronous_save_needs_a_group_of_its_own_while_training_goes_on(tmp_path):
+    def body(rank):
+        model = DistributedDataParallel(nn.Linear(2, 2))
+        state, path = model.state_dict(), tmp_path / "separate"
+        checkpoint_group = distributed.new_group()  # once, on all ranks
+        saving = dcp.async_save(state, checkpoint_id=path, process_group=checkpoint_group)
+        model(torch.ones(1, 2)).sum().backward()
+        saving.result()
+        dcp.load(loaded := {name: torch.zeros_like(each) for name, each in state.items()}, checkpoint_id=path)
+        torch.testing.assert_close(loaded, dict(state), rtol=0, atol=0)
+
+        # On the training group, the order of the two threads is up to chance. Here it differs for sure.
+        with pytest.raises((distributed.DistBackendError, dcp.CheckpointException)) as raised:
+            if rank == 0:
+                distributed.all_reduce(torch.ones(3))
+            dcp.async_save(state, checkpoint_id=tmp_path / "shared").result()
+        assert "second thread" in str(raised.value) and "async_save()" in str(raised.value)
+
+    run_ranks(2, body)
+
+
 @pytest.mark.long("torch")  # each process of the checkpointer imports PyTorch
 def test_a_save_from_another_process_takes_one_replica_too(tmp_path):
     def body(_):

@@ -57,6 +57,28 @@ def train(model, steps):
 # ---- Arguments
 
 
+def test_a_handle_knows_its_number_and_its_timeout():
+    def body(rank):
+        for group, limit in (distributed.group.WORLD, 60), (distributed.new_group(timeout=seconds(70)), 70):
+            before = group._get_sequence_number_for_group()
+            blocking = distributed.AllreduceOptions()
+            blocking.asyncOp = False
+            blocking.timeout = seconds(80)
+            works = [
+                group.allreduce([torch.ones(3)], blocking),
+                distributed.all_reduce(torch.ones(3), group=group, async_op=True),
+                (distributed.isend if rank else distributed.irecv)(torch.ones(1), 1 - rank, group),
+                distributed.barrier(group, async_op=True),
+            ]
+            for work in works:
+                work.wait()
+            assert [work._get_sequence_number() - before for work in works] == [1, 2, 2, 3]
+            if hasattr(works[0], "timeout"):
+                assert [work.timeout for work in works] == [seconds(80), *[seconds(limit)] * 3]
+
+    run_ranks(2, body)
+
+
 def test_sizes_of_all_to_all():
     def body(rank):
         for output, sizes in (

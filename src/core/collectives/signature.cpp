@@ -137,6 +137,13 @@ std::uint64_t hash_of(const transport::Signature& s) {
 std::string difference(const transport::Signature& here, const transport::Signature& there) {
   if (describe(here) == describe(there))
     return fmt::format("{}, too, but an earlier call differs", describe(there));
+  const auto is_equal = [&](std::size_t word) { return here.words[word] == there.words[word]; };
+  if (std::ranges::all_of(std::array<std::size_t, 4>{word_kind, word_count, word_name, word_name + 1},
+                          is_equal))
+    return fmt::format(
+        "{} instead, which differs in an argument that is not shown, such as the algorithm, the reduction "
+        "order, GPU memory, or a CUDA stream that only some ranks pass",
+        describe(there));
   return fmt::format("{} instead", describe(there));
 }
 

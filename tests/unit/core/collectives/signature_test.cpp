@@ -63,6 +63,11 @@ TEST_CASE("CallLog numbers calls and tells whether earlier calls were equal") {
   CHECK(there.add(base_request) == 1);
   CHECK_THAT(difference(here.at(0), there.at(0)), StartsWith("allreduce sum of 13 f32"));
   CHECK_THAT(difference(here.at(1), there.at(1)), ContainsSubstring("an earlier call differs"));
+  CHECK_FALSE(difference(here.at(0), there.at(0)).contains("stream"));
+  Call with_stream = base_request;
+  with_stream.launches_first = true;
+  CHECK_THAT(difference(signature_of(base_request), signature_of(with_stream)),
+             ContainsSubstring("a CUDA stream that only some ranks pass"));
   CHECK(here.contains(0));
   CHECK_FALSE(here.contains(2));
   for (int i = 0; i < 200; ++i) here.add(base_request);
