@@ -305,12 +305,13 @@ void define_synchronizer(pybind11::module& module) {
   const auto describe = [](const std::string& name, std::size_t count, std::size_t rows,
                            Synchronizer::Role role, bool compress, std::size_t fragment,
                            std::optional<at::ScalarType> dtype, std::optional<at::Tensor> values,
-                           bool has_bf16_gradient) {
+                           bool has_bf16_gradient, std::uintptr_t address) {
     using tutti::DType;
     const DType type = dtype == at::kBFloat16 ? DType::bf16 : dtype == at::kHalf ? DType::f16 : DType::f32;
+    void* const memory = reinterpret_cast<void*>(address);  // NOLINT(performance-no-int-to-ptr)
     return ModelSynchronizer::Tensor{
         {.name = name,
-         .values = dtype ? Synchronizer::Values(nullptr, 0, type) : Synchronizer::Values(),
+         .values = dtype ? Synchronizer::Values(memory, 0, type) : Synchronizer::Values(),
          .gradient = {nullptr, 0, has_bf16_gradient ? DType::bf16 : DType::f32},
          .count = count,
          .rows = rows,
@@ -321,7 +322,7 @@ void define_synchronizer(pybind11::module& module) {
   };
   pybind11::class_<ModelSynchronizer::Tensor>(module, "Tensor")
       .def(pybind11::init(describe), arg("name"), arg("count"), arg("rows"), arg("role"), arg("compress"),
-           arg("fragment"), arg("dtype"), arg("values"), arg("has_bf16_gradient"));
+           arg("fragment"), arg("dtype"), arg("values"), arg("has_bf16_gradient"), arg("address"));
   pybind11::class_<tutti::State>(module, "State").def(pybind11::init(&tutti::pytorch::to_state));
   pybind11::class_<tutti::ContinuedSetting>(module, "ContinuedSetting")
       .def_readonly("setting", &tutti::ContinuedSetting::setting)

@@ -16,7 +16,7 @@ import torch
 import torch.distributed.fsdp
 from jobs import listed, neutral_settings
 from programs import ROOT, is_long
-from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout
+from ranks import PATIENCE, PROCESSES, in_forked_child, run_ranks, set_timeout, tensor_device
 from torch import distributed, nn
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.device_mesh import init_device_mesh
@@ -722,3 +722,33 @@ def test_the_example_of_the_readme():
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=100).stdout
     first, second = map(float, re.findall(r"weight is (\d\.\d\d)", output))
     assert first == second == pytest.approx(1, abs=0.05)
+
+
+def test_parameters_that_share_memory_train_like_separate_ones_and_are_refused_in_fragments():
+    def train_pair(method, dtype, view, is_tied):
+        torch.manual_seed(0)
+        weights = torch.randn(4, 4).to(tensor_device(), dtype)
+        other = view(weights if is_tied else weights.clone())
+        model = nn.ParameterDict({"embedding": nn.Parameter(weights), "head": nn.Parameter(other)})
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.125)
+        with synchronize(model, optimizer, method):
+            for step in range(7):
+                for parameter in model.values():
+                    parameter.grad = torch.zeros_like(parameter)
+                model["embedding"].grad += step + distributed.get_rank()
+                if not is_tied:  # the same change that a tied head would get
+                    model["head"].grad += step + distributed.get_rank()
+                optimizer.step()
+        return weights.cpu()
+
+    def body(_):
+        views = torch.Tensor.detach, torch.Tensor.t, lambda weights: weights[2:]
+        for dtype, view in itertools.product((torch.float32, torch.bfloat16), views):
+            for method in "local:period=2", "local:period=2:delay=1":
+                tied, separate = (train_pair(method, dtype, view, is_tied) for is_tied in (True, False))
+                assert torch.equal(tied, separate), (method, dtype, view)
+            train_pair("local:period=2:fragments=2", dtype, view, False)
+            with pytest.raises(ValueError, match="'embedding' and 'head' share memory"):
+                train_pair("local:period=2:fragments=2", dtype, view, True)
+
+    run_ranks(2, body)

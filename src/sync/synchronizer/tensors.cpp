@@ -92,8 +92,8 @@ void exchange_ranges(Communicator& world, const Tensors& tensors, std::span<cons
 }
 
 bool is_on_gpu(Communicator& world, const View& values) {
-  return collectives::state_of(world).is_device_memory(
-      {static_cast<const std::byte*>(values.data), values.count});
+  return values.count > 0 && collectives::state_of(world).is_device_memory(
+                                 {static_cast<const std::byte*>(values.data), values.count});
 }
 
 std::byte* address_of(const Tensors::Entry& entry, std::size_t offset) {
@@ -158,9 +158,10 @@ bool Tensors::are_addressable_in(const Workspace& where) const {
 }
 
 std::optional<std::pair<const Tensors::Entry*, const Tensors::Entry*>> Tensors::find_overlap() const {
+  // A tensor behind callbacks may have an address too. It is never accessed, and only shows such overlaps.
   std::vector<const Entry*> sorted;
   for (const Entry& entry : entries_) {
-    if (entry.tensor.count > 0 && !entry.has_callbacks()) sorted.push_back(&entry);
+    if (entry.tensor.count > 0 && entry.tensor.values.data != nullptr) sorted.push_back(&entry);
   }
   std::ranges::stable_sort(sorted, {}, [](const Entry* entry) { return address_of(*entry, 0); });
   const auto first = std::ranges::adjacent_find(sorted, [](const Entry* one, const Entry* next) {

@@ -179,6 +179,7 @@ class Tensor:
         dtype: torch.dtype | None,
         values: torch.Tensor | None,
         has_bf16_gradient: bool,
+        address: int,
     ) -> None: ...
 
 class State:

@@ -88,6 +88,16 @@ def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
     return getattr(parameter, "grad_dtype", parameter.dtype) or torch.float32
 
 
+def _address_of(values: torch.Tensor) -> int:
+    """Returns where a dense tensor begins, or 0 if that is unknown.
+
+    The engine only compares these addresses, to find parameters that share memory.
+    """
+    # A subclass may have no memory of its own, and a pointer of MPS is a handle.
+    is_plain = type(values) in (torch.Tensor, nn.Parameter) and not values.is_mps
+    return values.data_ptr() if is_plain else 0
+
+
 def describe(
     name: str,
     values: torch.Tensor,
@@ -114,6 +124,7 @@ def describe(
         dtype=dtype,
         values=values if is_direct else None,
         has_bf16_gradient=has_bf16_gradient,
+        address=_address_of(values) if role == engine.Role.parameter and dtype else 0,
     )
 
 
