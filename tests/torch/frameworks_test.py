@@ -282,6 +282,44 @@ def test_the_trainer_takes_sites_and_resumes_on_fewer_ranks(tmp_path):
     run_ranks(2, lambda rank: fit(rank, 2, resume=str(tmp_path / "checkpoint-4")).tolist())
 
 
+@pytest.mark.long("torch-frameworks")
+def test_the_trainer_keeps_the_outer_optimizer_on_other_shards(tmp_path):
+    """The momentum that a job has after loading must be the one that the saved job had."""
+
+    def momentum_in_step(rank, replicas, size, resume):
+        set_variables(rank, size)
+        warnings.filterwarnings("error", "synchronize")
+        shape = replicas, size // replicas
+        across = distributed.device_mesh.init_device_mesh("cpu", shape, mesh_dim_names=("site", "inside"))
+        model = gpt()
+        callback = tutti_torch.trainer_callback("diloco:period=2", across=across["site"])
+        found = {name: torch.zeros_like(each) for name, each in model.named_parameters()}
+
+        class Watch(transformers.TrainerCallback):
+            def on_step_end(self, args, state, control, **_):
+                for key, shard in callback.sync.state_dict()["outer optimizer"]["momentum"].items():
+                    name, _, slices = key.removeprefix("module.").partition("[")
+                    first = int(slices.partition(":")[0] or 0)
+                    found[name][first : first + len(shard)] = shard
+
+        settings = transformers.TrainingArguments(
+            tmp_path / str(resume), max_steps=3, save_steps=2, use_cpu=True, disable_tqdm=True, report_to=[]
+        )
+        samples = [{"input_ids": row, "labels": row} for row in ROWS]
+        trainer = Trainer(model, settings, train_dataset=samples, callbacks=[callback, Watch()])
+        trainer.train(resume and str(tmp_path / "None/checkpoint-2"))
+        distributed.all_reduce(whole := torch.cat([each.view(-1) for each in found.values()]))
+        return (whole / replicas).tolist()
+
+    def body(rank):
+        saved = momentum_in_step(rank, 2, 4, None)
+        assert any(saved) and momentum_in_step(rank, 4, 4, "whole") == saved
+        return saved
+
+    saved, *_ = run_ranks(4, body)
+    assert run_ranks(2, lambda rank: momentum_in_step(rank, 2, 2, "fewer")) == [saved] * 2
+
+
 def test_accelerate_saves_without_sending_and_resumes_on_any_number_of_ranks(tmp_path):
     def train(rank, size, resumes):
         set_variables(rank, size)

@@ -68,6 +68,17 @@ def _overlaps(target: _Shard, sources: list[_Shard]) -> Iterator[tuple[_Shard, l
             yield source, part
 
 
+def merged_shards(
+    parts: Iterable[Mapping[str, Mapping[str, torch.Tensor]]],
+) -> dict[str, dict[str, torch.Tensor]]:
+    """Joins the outer optimizers that several ranks have saved, so that a rank with any rows finds them."""
+    merged: dict[str, dict[str, torch.Tensor]] = {}
+    for part in parts:
+        for array, shards in part.items():
+            merged.setdefault(array, {}).update(shards)
+    return merged
+
+
 class SavedShards:
     """Shards in memory, such as those of all ranks after dcp_to_torch_save()."""
 

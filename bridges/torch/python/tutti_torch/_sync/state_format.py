@@ -42,6 +42,11 @@ class Header:
         number = self.layout.partition(" ")[0]
         return int(number) if number.isdigit() else 0
 
+    def ranks_per_replica(self) -> int:
+        """Returns 1 for an elastic run, whose states have whole tensors."""
+        found = re.match(r"\d+ replicas of (\d+) ranks", self.layout)
+        return int(found[1]) if found else 1
+
     def has_codec(self) -> bool:
         return bool(engine.split_setting(self.plan or self.setting)[1])
 

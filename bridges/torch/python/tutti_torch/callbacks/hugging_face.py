@@ -17,8 +17,9 @@ import torch
 from torch import distributed
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from .._sync.shards import merged_shards
 from .._sync.shuffling import reshuffle
-from .._sync.state_format import StateDict
+from .._sync.state_format import Header, StateDict
 from ..membership import Membership
 from ..settings import Codec, Method
 from ..synchronizer import Synchronizer
@@ -95,6 +96,27 @@ def _saving_last_file_of_rank(trainer: Any) -> Iterator[None]:
         trainer.accelerator.wait_for_everyone()
 
 
+def _with_all_shards(state: StateDict, checkpoint: str) -> StateDict:
+    """Adds the other shards of the outer optimizer to a rank's state, since this job may have other rows."""
+    ranks = Header.of(state).ranks_per_replica() if "run" in state else 1
+    if ranks == 1 or not any(state["outer optimizer"].values()):
+        return state
+
+    def keys_of(outer: StateDict) -> frozenset[str]:
+        return frozenset(itertools.chain.from_iterable(outer.values()))
+
+    found = {keys_of(state["outer optimizer"]): state["outer optimizer"]}
+    # A node may have only some of the files. Those with low numbers usually belong to one replica.
+    files = pathlib.Path(checkpoint).glob("tutti_rank_*.pt")
+    for file in sorted(files, key=lambda each: (len(each.name), each.name)):
+        other = torch.load(file, map_location="cpu", mmap=True)
+        if all(other.get(key) == state[key] for key in ("step", "run")):  # or it is left from another run
+            found.setdefault(keys_of(other["outer optimizer"]), other["outer optimizer"])
+        if len(found) == ranks:
+            break
+    return state | {"outer optimizer": merged_shards(found.values())}
+
+
 def _load_state(checkpoint: str) -> StateDict | None:
     """A rank that the saved job did not have takes the step and the outer optimizer from rank 0's file.
 
@@ -108,7 +130,7 @@ def _load_state(checkpoint: str) -> StateDict | None:
             files = (_state_file(checkpoint, rank) for rank in itertools.islice(ranks, 1, None))
             for file in itertools.takewhile(os.path.exists, files):
                 state = torch.load(file, map_location="cpu", mmap=True) | state
-        return state
+        return _with_all_shards(state, checkpoint)
     first = _state_file(checkpoint, rank=0)
     if not os.path.exists(first):
         return None
@@ -117,7 +139,7 @@ def _load_state(checkpoint: str) -> StateDict | None:
         "the job has more ranks than before; otherwise an earlier checkpoint may be complete",
         stacklevel=1,
     )
-    return torch.load(first, map_location="cpu")
+    return _with_all_shards(torch.load(first, map_location="cpu"), checkpoint)
 
 
 def last_checkpoint(folder: str | os.PathLike) -> str | None:

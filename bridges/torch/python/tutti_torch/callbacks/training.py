@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 
 from .._backend.values import all_gather_values
+from .._sync.shards import merged_shards
 from .._sync.state_format import StateDict
 from .._torch_private import sync_ddp_buffers
 from ..synchronizer import synchronize
@@ -83,12 +84,7 @@ class Training:
                 stacklevel=3,
             )
         if saved and "shards" in saved:
-            # Each rank gets all shards, since its rows may differ from those of any rank that has saved.
-            outer: dict[str, dict[str, torch.Tensor]] = {}
-            for shard in saved["shards"]:
-                for array, parts in shard.items():
-                    outer.setdefault(array, {}).update(parts)
-            saved = {**saved["state"], "outer optimizer": outer}
+            saved = {**saved["state"], "outer optimizer": merged_shards(saved["shards"])}
         self.sync.load_state_dict(saved or self.sync._state.at_step(step))
 
     @staticmethod
