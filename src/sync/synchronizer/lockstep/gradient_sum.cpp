@@ -85,6 +85,7 @@ void GradientSum::send(std::size_t parameter, const Control& own) {
       run_.elastic->same_data.is_due())
     norm_ = norm_.value_or(0) + run_.workspace().norm(gradient);
   if (has_batch_means() && own.has_data > 0 && own.weight != 1) run_.workspace().scale(gradient, own.weight);
+  if (divisor_ != 1) run_.workspace().divide(gradient, static_cast<double>(divisor_));
   if (!is_known_finite) finite_.add(gradient, static_cast<std::uint32_t>(parameter));
   is_ready_[parameter] = true;
   if (++ready_count_ == is_ready_.size()) {

@@ -43,6 +43,10 @@ class GradientSum : private base::NonCopyable {
   /// Like Payload::scale_for_fraction(), but also for the borrowed gradients. Call it after finish().
   void scale_for_fraction(float fraction);
 
+  /// An alternative to scale_for_fraction() that leaves the residuals of a codec as they are. It applies to
+  /// all gradients that are sent from now on.
+  void divide_before_sending(float fraction) { divisor_ = fraction > 0 ? fraction : 1; }
+
   /// Returns the sum of the norms of this rank's own gradients, if a SameDataCheck was due in this step. Call
   /// it after finish().
   std::optional<double> take_norm() { return std::exchange(norm_, std::nullopt); }
@@ -74,6 +78,7 @@ class GradientSum : private base::NonCopyable {
   std::size_t ready_count_ = 0;
   std::size_t passes_ = 0;         ///< backward passes of this step that have begun to send gradients
   workspace::FiniteCheck finite_;  ///< checks this rank's gradients before they are reduced
+  float divisor_ = 1;
   std::uint64_t bad_steps_ = 0;
   std::optional<double> norm_;
 };

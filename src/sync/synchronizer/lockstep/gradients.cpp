@@ -4,6 +4,7 @@
 #include <utility>
 #include <vector>
 
+#include "codecs/codec.hpp"
 #include "synchronizer/hand_over.hpp"
 #include "synchronizer/lockstep/gradient_sum.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
@@ -11,6 +12,11 @@
 
 namespace tutti::synchronizer {
 namespace {
+
+/// Whether a codec may hold back more than a fraction of one gradient.
+bool has_large_residuals(std::string_view codec) {
+  return keeps_residuals(codec) && codecs::find_codec(codec).max_error > 0.5;
+}
 
 /// Runs methods that exchange gradients, such as bsp (synchronous SGD). In each step with an exchange, the
 /// stepper allreduces the gradients of all ranks.
@@ -27,12 +33,17 @@ namespace {
 /// An exchange that fails leaves the residuals half updated, so they are lost. In an elastic run, a codec
 /// with residuals therefore gets no gradient until the announcement has shown that all workers are still
 /// there.
+///
+/// If some ranks have no data, the sum must be divided by the fraction of the batch that the others have.
+/// That would also amplify the residuals of earlier steps, which a sparse codec collects over hundreds of
+/// steps. Such a codec therefore waits for the announcement too, and gets gradients that are already divided.
 class GradientStepper final : public LockstepStepper {
  public:
   GradientStepper(Run& run, methods::LockstepPolicy& policy, std::string_view codec)
       : LockstepStepper(run, policy),
         sum_(run, run.world, make_gradient_reducer(run, run.world, codec, run.algorithm())),
-        awaits_all_workers_(run.elastic && !run.workspace().stream() && keeps_residuals(run.codec)) {
+        awaits_announcement_((run.elastic && !run.workspace().stream() && keeps_residuals(run.codec)) ||
+                             (may_run_out_ && has_large_residuals(run.codec))) {
     run.drift.begin(run.step);
   }
 
@@ -60,7 +71,7 @@ class GradientStepper final : public LockstepStepper {
     if (policy_.vote || !has_exchange_) return;
     begin_exchange();
     held_back_.push_back(parameter);
-    if (!awaits_all_workers_ || has_latest_announcement()) send_held_back();
+    if (!awaits_announcement_ || has_latest_announcement()) send_held_back();
   }
 
   void average_in_replica() override { make_pass(); }
@@ -120,11 +131,19 @@ class GradientStepper final : public LockstepStepper {
     if (is_announced_) return;
     if (run_.averages_in_passes())
       announce(false, /*checks_buffers=*/false);  // the announcement that ends the step does so
-    else if (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled() || awaits_all_workers_)
+    else if (may_run_out_ || run_.options.reducer.stream || buffers_.is_enabled() || awaits_announcement_)
       announce();
   }
 
+  /// Returns the part of the whole batch that has contributed to a sum.
+  float fraction_of(const Control& all) const {
+    const auto ranks = static_cast<float>(run_.world.size());
+    if (sum_.has_batch_means()) return all.weight / ranks;
+    return is_announced_ && all.has_data < ranks ? all.weight : 1;
+  }
+
   void send_held_back() {
+    if (awaits_announcement_) sum_.divide_before_sending(fraction_of(latest_announcement()));
     for (const std::size_t parameter : held_back_) sum_.send(parameter, own_control());
     held_back_.clear();
   }
@@ -136,7 +155,6 @@ class GradientStepper final : public LockstepStepper {
 
   void average() {
     begin_exchange();
-    if (awaits_all_workers_) latest_announcement();
     send_held_back();
     sum_.finish(own_control());
     // Further passes begin with the mean, so their gradients may be equal although the data differ.
@@ -145,12 +163,8 @@ class GradientStepper final : public LockstepStepper {
                                       run_.world.allgather_value(*norm, {.name = "norms of gradients"}));
     const Payload sum(run_, payload());
     const Control all = is_announced_ ? latest_announcement() : sum.control();
-    const auto ranks = static_cast<float>(run_.world.size());
-    if (sum_.has_batch_means()) {
-      if (all.weight != ranks) sum_.scale_for_fraction(all.weight / ranks);
-    } else if (is_announced_ && all.has_data < ranks) {
-      sum_.scale_for_fraction(all.weight);
-    }
+    if (const float fraction = fraction_of(all); fraction != 1 && !awaits_announcement_)
+      sum_.scale_for_fraction(fraction);
     payload_asks_to_stop_ = !is_announced_ && all.stop > 0;
   }
 
@@ -196,7 +210,7 @@ class GradientStepper final : public LockstepStepper {
   }
 
   GradientSum sum_;
-  const bool awaits_all_workers_;
+  const bool awaits_announcement_;
   std::vector<std::size_t> held_back_;  ///< parameters that are ready, but not yet sent
   bool has_mean_ = false;               ///< whether the current step has had a pass
   bool payload_asks_to_stop_ = false;   ///< in the current step

@@ -166,6 +166,48 @@ TEST_CASE("the residuals of every codec reach the model on other ranks and nodes
   }
 }
 
+TEST_CASE("the residuals of bsp keep their weight when ranks run out of data") {
+  const std::string codec = GENERATE("onebit", "topk:density=0.1", "randomk:density=0.25",
+                                     "blocktopk:density=0.1", "dgc:density=0.1:momentum=0", "powersgd");
+  const Op op = GENERATE(Op::average, Op::sum);
+  CAPTURE(codec, op);
+  // Rank 0 has the batches 0 to 3, and rank 1 those up to 7.
+  const auto has_data = [](Rank rank, std::uint64_t step) {
+    return rank == 2 || step / 4 <= static_cast<std::uint64_t>(rank);
+  };
+  Values expected(model_size);
+  for (std::uint64_t step = 0; step < steps_with_gradient; ++step) {
+    const Rank first = has_data(0, step) ? 0 : has_data(1, step) ? 1 : 2;
+    for (Rank rank = first; rank < 3; ++rank) {
+      for (std::size_t i = 0; i < model_size; ++i)
+        expected[i] -= rate * gradient_of(rank, i) / static_cast<float>(3 - first);
+    }
+  }
+  Values result;
+  run_local(3, {.nodes = {0, 1, op == Op::sum ? 1 : 2}}, [&](Communicator& world) {
+    Values w(model_size);
+    Synchronizer sync(world, {{.name = "matrix", .values = w, .rows = 20}},
+                      {.reducer = {.op = op, .codec = codec}});
+    const float share = op == Op::sum ? 1.0F / 3 : 1;
+    constexpr std::uint64_t steps = 200;
+    bool is_dry = false;
+    while (const auto request = is_dry ? sync.next_without_data(steps) : sync.next(steps)) {
+      is_dry = is_dry || (request->wants_gradient && !has_data(world.rank(), request->step));
+      const std::span<float> g = sync.gradients();
+      for (std::size_t i = 0; i < model_size; ++i) {
+        if (request->wants_gradient)
+          g[i] = request->step < steps_with_gradient ? share * gradient_of(world.rank(), i) : 0;
+        else
+          w[i] -= rate * g[i];
+      }
+      if (request->wants_gradient && !is_dry && request->step % 2 == 0) sync.ready(0);
+    }
+    sync.finish();
+    if (world.rank() == 0) result = w;
+  });
+  CHECK(largest_difference(result, expected) < 1e-3F);
+}
+
 TEST_CASE("the residuals reach the model if the ranks add up their gradients") {
   for (const std::string& setting : {std::string("bsp+int4"), plain_local + "+int4"})
     check_arrival({{setting, one_node(4), 11, Op::sum}, {setting, one_node(3), 60, Op::sum}});
