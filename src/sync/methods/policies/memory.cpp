@@ -37,13 +37,6 @@ EngineMemory memory_for_gradients(const Codec* codec, Rank replicas) {
       .training = held + messages, .peak = held + std::max(messages, residuals), .least = held - not_owned};
 }
 
-/// Returns how many of the two arrays of an exchange the encodings replace; see synchronizer::DeltaBuffers.
-double spared_arrays(const Codec* codec, bool is_delayed) {
-  const codecs::TiledCodec* const tiled = codec != nullptr ? codecs::TiledCodec::of(*codec) : nullptr;
-  if (tiled == nullptr || (is_delayed && tiled->is_slow())) return 0;
-  return is_delayed || !tiled->has_plain_residual() ? 1 : 2;
-}
-
 EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replicas, double weight_bytes,
                              bool may_keep_encodings) {
   if (has<PlanningPolicy>(phase)) {
@@ -85,6 +78,12 @@ EngineMemory memory_of_phase(const Phase& phase, const Codec* codec, Rank replic
 }
 
 }  // namespace
+
+int spared_arrays(const Codec* codec, bool is_delayed) {
+  const codecs::TiledCodec* const tiled = codec != nullptr ? codecs::TiledCodec::of(*codec) : nullptr;
+  if (tiled == nullptr || (is_delayed && tiled->is_slow())) return 0;
+  return is_delayed || !tiled->has_plain_residual() ? 1 : 2;
+}
 
 EngineMemory memory_per_parameter(std::span<const Phase> phases, const Codec* codec, Rank replicas,
                                   double weight_bytes, bool may_keep_encodings) {

@@ -17,6 +17,10 @@ struct EngineMemory {
   double least = 0;     ///< a lower bound: the arrays that stay allocated between exchanges
 };
 
+/// An exchange of deltas has two fp32 arrays: the sum, and what this rank has sent. Returns how many of them,
+/// in this order, the encodings of a codec can replace; see synchronizer::DeltaBuffers. `codec` may be null.
+int spared_arrays(const Codec* codec, bool is_delayed);
+
 /// Estimates the memory of the most demanding phase, or for `auto`, of the most demanding plan. `codec` may
 /// be null. `weight_bytes` is the element size of the program's tensors, such as 2 for bf16. The estimate
 /// includes a codec's residuals, but no other codec state. `may_keep_encodings` says that the tensors are in

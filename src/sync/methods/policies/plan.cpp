@@ -3,9 +3,14 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
 #include <bit>
 #include <cmath>
 #include <limits>
+#include <memory>
+
+#include "codecs/codec.hpp"
+#include "methods/policies/memory.hpp"
 
 namespace tutti::methods {
 namespace {
@@ -26,6 +31,17 @@ bool sums_everywhere(const Plan& plan, const Job& job) {
   return plan.codec == Plan::sparse && job.senders == 2;
 }
 
+/// Whether a part of the codec's work can be done before and after an exchange; see Job::work_in_flight.
+bool may_keep_encodings(const Plan& plan) {
+  static const auto planned = [] {
+    std::array<std::unique_ptr<Codec>, planned_codecs.size()> all;
+    for (std::size_t i = Plan::dense + 1; i < all.size(); ++i) all[i] = codecs::make_codec(planned_codecs[i]);
+    return all;
+  }();
+  return plan.is_local &&
+         (plan.codec == Plan::dense || spared_arrays(planned[plan.codec].get(), plan.schedule.delay > 0) > 0);
+}
+
 /// The size of one exchange of a plan, and the time that it takes apart from the transfer.
 struct ExchangeNeeds {
   ExchangeNeeds(const Plan& plan, const Job& job) {
@@ -37,9 +53,7 @@ struct ExchangeNeeds {
     const double rails = std::clamp(std::floor(bytes / job.bytes_per_rail), 1.0, job.rails);
     work = values * job.codec_seconds[plan.codec] / rails;
     const bool has_owners = plan.codec != Plan::dense && !sums_everywhere(plan, job);
-    // A delayed exchange leaves all work of the sparse codec to the background thread.
-    const bool may_keep_encodings = plan.is_local && (plan.codec != Plan::sparse || plan.schedule.delay == 0);
-    fixed = (has_owners ? 2 : 1) * job.latency + work * (may_keep_encodings ? job.work_in_flight : 1);
+    fixed = (has_owners ? 2 : 1) * job.latency + work * (may_keep_encodings(plan) ? job.work_in_flight : 1);
   }
 
   double bytes;

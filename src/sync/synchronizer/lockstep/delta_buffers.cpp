@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "collectives/communicator/state.hpp"
+#include "methods/policies/memory.hpp"
 
 namespace tutti::synchronizer {
 
@@ -144,12 +145,13 @@ double DeltaBuffers::norm(base::Range range) {
 }
 
 double DeltaBuffers::take(FragmentSum& fragment, std::uint64_t number, float factor, bool is_delayed) {
-  const bool keeps_encodings =
-      tiled_ != nullptr && !(is_delayed && tiled_->is_slow()) && fragment.takes_encodings(number);
+  const int spared =
+      tiled_ != nullptr && fragment.takes_encodings(number) ? methods::spared_arrays(codec_, is_delayed) : 0;
+  const bool keeps_encodings = spared > 0;
   lay_out(fragment, number, keeps_encodings);
   factor_ = factor;
   const bool has_error = codec_ != nullptr && codec_->has_feedback();
-  const bool stores_sent = is_delayed || (has_error && !(keeps_encodings && tiled_->has_plain_residual()));
+  const bool stores_sent = is_delayed || (has_error && spared < 2);
   sent_.resize(stores_sent ? fragment.range().size() : 0);
   if (keeps_encodings) fragment.prepare_encoding();
   return fill(delta_);

@@ -236,12 +236,16 @@ std::span<float> DeltaExchange::read_delta(const Fragment& fragment, Array<float
   return buffer.span();
 }
 
-DeltaReport DeltaExchange::report(std::size_t fragment, const std::function<double()>& norm) {
+DeltaReport DeltaExchange::report(std::size_t fragment, const std::function<double(float factor)>& norm) {
   const Fragment& part = fragments_[fragment];
-  DeltaReport own = check_.report(fragment, norm,
-                                  policy_.global_model.values().subspan(part.range.first, part.range.size()),
-                                  own_steps_.last_with_data > part.sent_at);
-  set_weight(own, run_, own_steps_, part.sent_at);
+  DeltaReport weight{.pace = static_cast<float>(run_.statistics.pace)};
+  set_weight(weight, run_, own_steps_, part.sent_at);
+  DeltaReport own = check_.report(
+      fragment, [&] { return norm(weight.factor); },
+      policy_.global_model.values().subspan(part.range.first, part.range.size()),
+      own_steps_.last_with_data > part.sent_at);
+  own.factor = weight.factor;
+  own.presence = weight.presence;
   return own;
 }
 
@@ -266,10 +270,9 @@ void DeltaExchange::start(std::uint64_t scheduled, std::uint64_t due) {
     if (i != fragment && check_.lacks_norm(i)) check_.set_norm(i, buffers_.norm(fragments_[i].range));
   }
   const Fragment& part = fragments_[fragment];
-  DeltaReport weight{.pace = static_cast<float>(run_.statistics.pace)};
-  set_weight(weight, run_, own_steps_, part.sent_at);
-  own_report_ = report(
-      fragment, [&] { return buffers_.take(*part.sum, part.exchanges, weight.factor, due > run_.step); });
+  own_report_ = report(fragment, [&](float factor) {
+    return buffers_.take(*part.sum, part.exchanges, factor, due > run_.step);
+  });
   // A non-finite replica is always dropped, so reset it now. With FSDP2, the NaN would otherwise spread to
   // the other shards during the delay, and back to this one after its reset.
   if (check_.drops() && !std::isfinite(own_report_.norm)) restart_replica();
@@ -496,7 +499,8 @@ DeltaExchange::AllReports DeltaExchange::gather_reports(Array<float>& buffer) {
   const auto ranks = static_cast<std::size_t>(run_.world.size());
   std::vector<DeltaReport> own;
   for (std::size_t i = 0; i < fragments_.size(); ++i)
-    own.push_back(report(i, [&] { return workspace_.norm(read_delta(fragments_[i], buffer)); }));
+    own.push_back(
+        report(i, [&](float /*factor*/) { return workspace_.norm(read_delta(fragments_[i], buffer)); }));
   const float largest = std::ranges::max(own, {}, &DeltaReport::largest_norm).largest_norm;
   for (DeltaReport& each : own) each.largest_norm = largest;
   std::vector<DeltaReport> all(own.size() * ranks);

@@ -180,7 +180,8 @@ class DeltaExchange : private base::NonCopyable {
   /// Computes the delta x - R(g) of a fragment in `buffer`, and returns it.
   std::span<float> read_delta(const Fragment& fragment, Array<float>& buffer) const;
   void subtract_global_model(base::Range range, std::span<float> delta) const;
-  DeltaReport report(std::size_t fragment, const std::function<double()>& norm);
+  /// `norm` measures the delta, and receives the factor that the report will have.
+  DeltaReport report(std::size_t fragment, const std::function<double(float factor)>& norm);
   /// Multiplies this rank's delta by the factor in its report.
   void apply_factor(std::span<float> delta, const DeltaReport& own) const;
   /// Moves the global model by the mean of the deltas, and then the replica. Returns the result of

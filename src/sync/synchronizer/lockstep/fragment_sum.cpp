@@ -269,13 +269,9 @@ void FragmentSum::prepare_encoding() {
 
 void FragmentSum::encode(const ParameterSlice& tile, std::uint64_t number, std::span<const float> values,
                          std::span<float> error, std::span<std::byte> out) {
-  const TensorSlice slice{.parameter = tile.parameter,
-                          .offset = tile.offset,
-                          .size = tile.size,
-                          .step = number,
-                          .seed = seed_,
-                          .rank = run_.world.rank(),
-                          .ranks = run_.world.size()};
+  const TensorSlice slice =
+      compressed_allreduce::tensor_slice_of({.bucket = {}, .states = {}, .step = number, .seed = seed_}, tile,
+                                            run_.world.rank(), run_.world.size());
   tiled_->encode_with(slice, values, error, pieces_[tile.parameter].state.local, out);
 }
 
