@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <csignal>
 #include <map>
+#include <new>
 #include <sstream>
 #include <variant>
 
@@ -109,7 +110,8 @@ const Option* option_of(std::string_view error, const Subcommand& subcommand) {
 }
 
 /// Throws UsageError for arguments that neither `tutti` nor the command has.
-void refuse_rest(const std::vector<std::string>& rest, const Command* command) {
+void refuse_rest(std::vector<std::string> rest, const Command* command) {
+  std::erase(rest, "--");  // it only ends the options
   if (rest.empty()) return;
   // A value follows its unknown option here, but the option is the mistake.
   const auto option =
@@ -170,6 +172,11 @@ bool is_argument(std::string_view error, std::span<const char* const> arguments,
 }
 
 }  // namespace
+
+std::string message_of(const std::exception& error) {
+  if (dynamic_cast<const std::bad_alloc*>(&error) == nullptr) return error.what();
+  return "out of memory; use smaller inputs or sizes, or raise the limit of the job or of ulimit -v";
+}
 
 void accept_sigterm() {
   sigset_t term{};

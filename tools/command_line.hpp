@@ -1,5 +1,6 @@
 #pragma once
 
+#include <exception>
 #include <functional>
 #include <memory>
 #include <span>
@@ -66,6 +67,9 @@ class FailedRun : public Error {
   static constexpr int status = 3;
 };
 
+/// Returns what to tell the user about an exception.
+std::string message_of(const std::exception& error);
+
 /// Lets SIGTERM end this process again, after an error. As long as a rank blocks that signal, run-mpi assumes
 /// that it is saving a model, and delays the end of the job.
 void accept_sigterm();
@@ -79,6 +83,7 @@ std::function<int()> parse_command_line(std::span<const Command> commands, int a
 Subcommand describe_train();
 Subcommand describe_bench();
 Subcommand describe_tune();
+Subcommand describe_evaluate();
 Subcommand describe_predict();
 Subcommand describe_export();
 Subcommand describe_report();

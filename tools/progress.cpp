@@ -21,6 +21,10 @@ std::uint64_t percent(std::uint64_t done, std::uint64_t total) {
   return total == 0 ? 100 : 100 * done / total;
 }
 
+std::string text_of(const Reading& reading) {
+  return fmt::format("{} {:#.4g}", reading.name, reading.value);
+}
+
 }  // namespace
 
 ProgressMeter::ProgressMeter(const base::Clock& clock, Display& display, std::string prefix, std::string unit)
@@ -30,9 +34,10 @@ ProgressMeter::~ProgressMeter() {
   reset();
 }
 
-void ProgressMeter::update(std::uint64_t done, std::uint64_t total) {
+void ProgressMeter::update(std::uint64_t done, std::uint64_t total, Reading reading) {
   const Seconds now = clock_.now();
   total_ = total;
+  reading_ = reading;
   add_sample({now, std::min(done, total)});
   if (!begin_) {
     begin_ = now;
@@ -90,11 +95,14 @@ std::string ProgressMeter::bar(std::size_t columns) const {
   std::string figures = fmt::format("{:>3} %", percent(latest_.done, total_));
   const std::string count =
       fmt::format("  {:>{}}/{} {}", latest_.done, fmt::formatted_size("{}", total_), total_, unit_);
-  // A narrow terminal loses the count first, then the cells.
+  // A narrow terminal loses the count first, then the reading, then the cells.
   const auto cells_beside = [&](std::size_t width) {
     return std::min(max_cells, columns - std::min(columns, width + max_time_width + 3));
   };
-  if (!unit_.empty() && cells_beside(figures.size() + count.size()) >= min_cells) figures += count;
+  const std::string reading = reading_.name.empty() ? "" : fmt::format("  {:<12}", text_of(reading_));
+  if (!unit_.empty() && cells_beside(figures.size() + count.size() + reading.size()) >= min_cells)
+    figures += count;
+  if (cells_beside(figures.size() + reading.size()) >= min_cells) figures += reading;
   std::string text;
   if (const std::size_t cells = cells_beside(figures.size()); cells >= min_cells) {
     const std::size_t full = cells * percent(latest_.done, total_) / 100;
@@ -110,6 +118,7 @@ std::string ProgressMeter::bar(std::size_t columns) const {
 std::string ProgressMeter::log_line() const {
   std::string text = fmt::format("{}progress {} %", prefix_, percent(latest_.done, total_));
   if (!unit_.empty()) text += fmt::format(", {} of {} {}", latest_.done, total_, unit_);
+  if (!reading_.name.empty()) text += ", " + text_of(reading_);
   if (const std::optional<Seconds> left = time_to_go())
     text += fmt::format(", {} to go", base::duration_text(*left));
   return text + "\n";

@@ -22,6 +22,12 @@ class Display : private base::NonCopyable {
   virtual std::size_t columns() const = 0;
 };
 
+/// A measured value that is shown with the progress, such as the loss.
+struct Reading {
+  std::string_view name;  ///< must stay valid; if it is empty, nothing is shown
+  double value = 0;
+};
+
 /// Shows how far a long task has come, and the time to go. A terminal gets a bar below the other output. A
 /// log gets a line after 30 seconds, and further ones at intervals that grow to five minutes.
 ///
@@ -36,7 +42,7 @@ class ProgressMeter : private base::NonCopyable {
 
   /// Says that `done` of `total` units are complete. The estimate uses only the work since the first call, so
   /// a resumed task may begin anywhere. Most calls only read the clock.
-  void update(std::uint64_t done, std::uint64_t total);
+  void update(std::uint64_t done, std::uint64_t total, Reading reading = {});
   /// Prints a line, without its newline in `text`, above the bar.
   void print(std::string_view text);
   /// Erases the bar and forgets the speed. Call it when the task ends, pauses or changes its speed.
@@ -65,6 +71,7 @@ class ProgressMeter : private base::NonCopyable {
   std::string prefix_;
   std::string unit_;
   Sample latest_;
+  Reading reading_;
   std::uint64_t total_ = 0;
   std::optional<Window> window_;
   std::optional<Seconds> begin_;  ///< time of the first update

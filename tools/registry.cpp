@@ -20,6 +20,7 @@
 #include "registry/server.hpp"
 #include "tools/command_line.hpp"
 #include "tools/stop_signal.hpp"
+#include "train/options.hpp"
 
 namespace tutti::tools {
 namespace {
@@ -94,9 +95,9 @@ int run_registry(const RegistryArguments& options) {
   std::optional<State> state;
   std::error_code error;
   base::require(!options.resume.empty() || !std::filesystem::exists(path, error),
-                "'{}' contains the model of an earlier registry: continue it with --resume {}, or choose "
+                "'{}' contains the model of an earlier registry: continue it with {}, or choose "
                 "another --output-dir",
-                path, base::shell_word(path));
+                path, train::as_typed("--resume", path));
   try {
     if (!options.resume.empty()) state = State::load(options.resume);
     base::require_writable(path);

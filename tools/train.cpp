@@ -118,8 +118,8 @@ class Printer final : public train::Reporter {
 
   void started(const std::string& description) override { line(description); }
 
-  void step(std::size_t done, std::size_t all) override {
-    if (!stop_.requested()) progress_.update(done, all);
+  void step(std::size_t done, std::size_t all, double recent, bool classification) override {
+    if (!stop_.requested()) progress_.update(done, all, {classification ? "loss" : "RMSE", recent});
   }
 
   void epoch(const train::EpochMetrics& m, std::size_t epochs, bool classification) override {
@@ -145,7 +145,7 @@ class Printer final : public train::Reporter {
     if (std::exchange(failed_, true)) return;
     progress_.reset();
     const bool killed = base::find_memory().kills > memory_kills_;
-    fmt::print(stderr, "tutti: error on {}: {}{}\n", process_, error.what(),
+    fmt::print(stderr, "tutti: error on {}: {}{}\n", process_, message_of(error),
                killed ? "; the kernel has ended a process of this node for lack of memory" : "");
   }
 
@@ -178,8 +178,8 @@ void report_stop(Communicator& world, const StopSignal& stop, const train::Summa
   if (world.rank() != 0) return;
   const std::string advice = summary.checkpoint.empty()
                                  ? "There is no checkpoint, because --output-dir is empty"
-                                 : fmt::format("To continue, repeat the command with --resume {}",
-                                               base::shell_word(summary.checkpoint));
+                                 : fmt::format("To continue, repeat the command with {}",
+                                               train::as_typed("--resume", summary.checkpoint));
   fmt::print("tutti: stopped by {} after step {}. {}\n",
              signal == 0 ? "the end of its feed" : name_of_signal(signal), summary.steps, advice);
   std::fflush(stdout);
@@ -320,7 +320,8 @@ Subcommand describe_train() {
       given->emplace_back("--codec");
     }
     for (const train::TrainOption& option : describe(arguments->options)) {
-      const bool describes_run = option.agreement >= train::Agreement::inherited || option.flag == "--data";
+      const bool describes_run =
+          option.agreement >= train::Agreement::inherited || train::names_data(option.flag);
       if (describes_run && std::ranges::find(*given, option.flag) == given->end())
         arguments->options.inherited.push_back(option.flag);
     }

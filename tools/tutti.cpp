@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <array>
+#include <cerrno>
 #include <chrono>
 #include <cstdio>
 #include <exception>
@@ -26,6 +27,7 @@ constexpr std::array commands{
     Command{"train", "Train a built-in model with data-parallel SGD", tools::describe_train},
     Command{"status", "Show the workers of an elastic run, and whether the run is healthy",
             tools::describe_status},
+    Command{"evaluate", "Score a trained model on data with labels", tools::describe_evaluate},
     Command{"predict", "Apply a trained model to new data", tools::describe_predict},
     Command{"export", "Save a trained model as a safetensors file, for PyTorch and NumPy",
             tools::describe_export},
@@ -50,6 +52,12 @@ void check_environment() {
   if (!unknown.empty()) throw tools::UsageError(base::unknown_variable_message(unknown.front()));
 }
 
+void require_written_output() {
+  if (std::fflush(stdout) != 0)
+    base::fail<SystemError>("cannot write to the standard output: {}", base::errno_text(errno));
+  if (std::ferror(stdout) != 0) base::fail<SystemError>("cannot write to the standard output");
+}
+
 /// Prints an error. Mostly all ranks have the same one. Then only rank 0 prints it, because the launcher ends
 /// the other ranks while they wait here, which takes up to two seconds. If `everywhere`, all ranks print
 /// theirs at once.
@@ -57,14 +65,14 @@ int fail(int status, const std::exception& error, bool everywhere = false) {
   const tutti::Launcher launcher = tutti::find_launcher();
   const int rank = launcher.rank;
   if (everywhere || rank == 0) {
-    fmt::print(stderr, "tutti: error: {}\n", error.what());
+    fmt::print(stderr, "tutti: error: {}\n", tools::message_of(error));
     return status;
   }
   // Without mpirun, the others may live on. They threw this error together with rank 0.
   if (!launcher.offers_mpi && dynamic_cast<const tools::FailedRun*>(&error) != nullptr) return status;
   tools::accept_sigterm();
   std::this_thread::sleep_for(std::chrono::seconds(5));
-  fmt::print(stderr, "tutti: error on rank {} ({}): {}\n", rank, base::host_name(), error.what());
+  fmt::print(stderr, "tutti: error on rank {} ({}): {}\n", rank, base::host_name(), tools::message_of(error));
   return status;
 }
 
@@ -74,7 +82,10 @@ int main(int argc, char* argv[]) {
   try {
     const std::function<int()> run = tools::parse_command_line(commands, argc, argv);
     check_environment();
-    return run();
+    const int status = run();
+    // Another status says more, for example that a signal has stopped the run after its terminal was closed.
+    if (status == 0) require_written_output();
+    return status;
   } catch (const tools::FailedRun& error) {
     return fail(tools::FailedRun::status, error);
   } catch (const tools::NoDevice& error) {

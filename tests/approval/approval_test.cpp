@@ -38,8 +38,8 @@ void check(const std::string& name, const std::string& text) {
 
 TEST_CASE("the help texts equal their baselines", "[real-time]") {
   check("help.txt", output_of("--help"));
-  for (const std::string command : {"train", "status", "predict", "export", "bench", "tune", "report",
-                                    "registry", "feed", "info", "explain"})
+  for (const std::string command : {"train", "status", "evaluate", "predict", "export", "bench", "tune",
+                                    "report", "registry", "feed", "info", "explain"})
     check("help-" + command + ".txt", output_of(command + " --help"));
   // This default is the number of processors of the machine.
   const std::regex threads(R"((--threads \S+ )\[\d+\] +)");

@@ -25,7 +25,9 @@ void use_model(State state) {
     train::upgrade_checkpoint(state);
     train::TrainedModel model(state, "file");
     const std::vector<float> x(2 * model.format().features.size());
-    check(model.predict(x).size() == 2 * model.outputs(), "a model has outputs for each sample");
+    std::size_t outputs = 0;
+    model.predict(x, [&](std::span<const float> batch) { outputs += batch.size(); });
+    check(outputs == 2 * model.outputs(), "a model has outputs for each sample");
     model.safetensors();
   } catch (const std::bad_alloc&) {
     // A small model may have large activations. The reader itself has no such excuse.

@@ -175,7 +175,7 @@ def test_dumb_terminals_and_jobs_in_the_background_get_plain_lines(start, comman
 
 def test_the_bar_follows_the_width_and_ends_with_ctrl_c_and_resume_continues_it(start):
     terminal = start(f"exec {ENDLESS} --output-dir run --eval-interval 0")
-    terminal.wait_for(BAR + r" +\d+/100000 steps  \d+ (min|h) .* to go")
+    terminal.wait_for(BAR + r" +\d+/100000 steps  loss \d\.\d+ +\d+ (min|h) .* to go")
     terminal.resize(30)
     terminal.wait_for(r"\r(?=[^\r]{30}\r) +0 %  .* to go")
     os.write(terminal.master, b"\x03")
@@ -215,4 +215,6 @@ def test_a_long_epoch_shows_progress_in_the_log(start, tmp_path):
     wait_until(lambda: log.exists() and b"to go\n" in log.read_bytes(), "no progress", 120)
     os.write(terminal.master, b"\x03")
     assert terminal.finish() == 75
-    assert re.search(r"\nprogress \d+ %, \d+ of 100000 steps, [\d a-z]+ to go\n", log.read_bytes().decode())
+    assert re.search(
+        r"\nprogress \d+ %, \d+ of 100000 steps, loss \d\.\d+, [\d a-z]+ to go\n", log.read_bytes().decode()
+    )

@@ -139,8 +139,7 @@ Split load_text(const SourceOptions& options) {
   std::iota(split.format.features.begin(), split.format.features.end(), std::size_t{0});
 
   const auto order = permutation(starts.size(), options.split_seed, 0);
-  const auto held_out = std::max<std::size_t>(
-      1, static_cast<std::size_t>(options.test_fraction * static_cast<double>(starts.size())));
+  const auto held_out = options.held_out(starts.size());
   for (Dataset* part : {&split.train, &split.test}) {
     part->name = options.source;
     part->features = length;

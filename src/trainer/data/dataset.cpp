@@ -11,6 +11,7 @@
 #include "base/random.hpp"
 #include "data/columns.hpp"
 #include "data/dataset.hpp"
+#include "data/labeled.hpp"
 
 namespace tutti::data {
 namespace {
@@ -132,7 +133,8 @@ std::string option_for_columns(const SourceOptions& options) {
 Split load(const SourceOptions& options) {
   base::require(options.test_fraction > 0 && options.test_fraction < 1,
                 "test fraction {}: expected more than 0 and less than 1", options.test_fraction);
-  Split split = load_source(options);
+  Split split = options.known != nullptr ? load_with_known_format(options) : load_source(options);
+  if (!options.test_source.empty()) add_test_set(split, options);
   split.hash = hash_of(split);
   return split;
 }

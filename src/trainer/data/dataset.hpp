@@ -1,5 +1,6 @@
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <limits>
@@ -82,6 +83,16 @@ struct SourceOptions {
   /// The memory for the samples. Compression, categories and sparse features make them much larger than the
   /// file.
   double max_bytes = std::numeric_limits<double>::infinity();
+  /// Tables and texts: the file with the test set. If it is empty, a part of `source` is held out.
+  std::string test_source = {};
+  /// If not null, the data are encoded in this way, which replaces the options about columns and scaling.
+  const Format* known = nullptr;
+
+  /// How many of these samples of `source` are used for testing.
+  std::size_t held_out(std::size_t samples) const {
+    const auto part = static_cast<std::size_t>(test_fraction * static_cast<double>(samples));
+    return test_source.empty() ? std::max<std::size_t>(1, part) : 0;
+  }
 };
 
 /// Returns an option that is set and applies only to CSV files, such as "--label 3"; otherwise an empty

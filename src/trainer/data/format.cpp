@@ -14,6 +14,7 @@
 #include "base/host.hpp"
 #include "base/huge_pages.hpp"
 #include "data/dataset.hpp"
+#include "data/labeled.hpp"
 #include "data/libsvm.hpp"
 #include "data/table.hpp"
 #include "data/text.hpp"
@@ -71,6 +72,9 @@ ColumnMap match_by_position(const Table& table, const Format& format, const std:
   const std::size_t all = format.columns.size();
   const std::size_t found = table.columns.size();
   ColumnMap map;
+  base::require(!used.contains(format.label) || found == all,
+                "{}: found {} columns; expected the {} columns of the training data, including the label",
+                table.file, found, all);
   base::require(match_in_order(positions_below(all), positions_below(found), format.label, used, map),
                 "{}: found {} columns; expected the {} columns of the training data, with or without the "
                 "label, or the {} that the model uses",
@@ -109,13 +113,15 @@ std::string describe_unknown_categories(const Table& table, std::span<const std:
 }
 
 Inputs inputs_from_table(std::string_view text, const Format& format, const std::string& file,
-                         const std::string& header) {
-  base::require(format.libsvm || !header.empty() || format.reading.header != "auto" || !is_libsvm(text),
-                "{} has LIBSVM format; expected a CSV file with the columns of the training data", file);
+                         const FileOptions& options) {
+  base::require(
+      format.libsvm || !options.header.empty() || format.reading.header != "auto" || !is_libsvm(text),
+      "{} has LIBSVM format; expected a CSV file with the columns of the training data", file);
   const auto max_bytes = static_cast<double>(base::find_memory().available);
   Table table = format.libsvm ? parse_libsvm(text, file, max_bytes, format.columns)
-                              : parse_table(text, file, format, header);
-  const std::set<std::size_t> used(format.features.begin(), format.features.end());
+                              : parse_table(text, file, format, options.header);
+  std::set<std::size_t> used(format.features.begin(), format.features.end());
+  if (options.with_labels) used.insert(format.label);
   const bool named = table.has_names() &&
                      std::ranges::any_of(used, [&](std::size_t c) { return !format.columns[c].empty(); });
   const ColumnMap map = named ? match_by_name(table, format, used) : match_by_position(table, format, used);
@@ -127,9 +133,11 @@ Inputs inputs_from_table(std::string_view text, const Format& format, const std:
   }
   require_numbers(table, numeric, "correct or empty such cells");
   require_memory(table, columns.size(), sizeof(float), max_bytes);
-  const std::vector<std::size_t> rows = positions_below(table.rows());
 
   Inputs inputs;
+  const std::vector<std::size_t> rows = options.with_labels
+                                            ? take_labels(table, map.at(format.label), format, inputs)
+                                            : positions_below(table.rows());
   inputs.x = encode_rows(table, rows, columns, format);
   for (const std::size_t row : rows) inputs.rows.push_back(row + 1);
   const auto warn = [&](std::string_view topic, const std::string& details) {
@@ -285,7 +293,7 @@ Inputs read_inputs(const std::string& path, const Format& format, const FileOpti
   std::string text = to_text(std::move(content), file_name, encodings, format.reading.normalize);
   if (format.words) return word_inputs(std::move(text), format, file_name);
   if (format.labels_per_sample > 1) return text_inputs(text, format, file_name);
-  return inputs_from_table(text, format, file_name, options.header);
+  return inputs_from_table(text, format, file_name, options);
 }
 
 }  // namespace tutti::data

@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <span>
 #include <string>
 #include <string_view>
@@ -77,15 +78,18 @@ std::vector<float> encode_rows(const Table& table, std::span<const std::size_t> 
 
 /// New inputs for a trained model.
 struct Inputs {
-  std::vector<float> x;               ///< features, a row for each sample, scaled as the training data
-  std::vector<std::size_t> rows;      ///< for each sample, the number of its row in the file, from 1
-  std::vector<std::string> warnings;  ///< about missing values, and what the training data did not have
+  std::vector<float> x;                    ///< features, a row for each sample, scaled as the training data
+  std::vector<std::size_t> rows;           ///< for each sample, the number of its row in the file, from 1
+  std::vector<std::string> warnings;       ///< about missing values, and what the training data did not have
+  std::vector<std::uint32_t> labels = {};  ///< of a table that was read with its labels, as in Dataset
+  std::vector<float> targets = {};
 };
 
 /// What the user has said about a further file. Empty values are derived from those of the training data.
 struct FileOptions {
   std::string encoding = {};
   std::string header = {};
+  bool with_labels = false;  ///< whether a table must have the label too; rows that lack it are left out
 };
 
 /// Reads new inputs from a table, from an IDX file for a model of images, or from a text for a model of

@@ -204,8 +204,7 @@ Split load_table(const SourceOptions& options) {
   // Rows are often sorted by class, so the test part is chosen at random.
   std::vector<std::size_t> shuffled;
   for (const std::size_t i : permutation(rows.size(), options.split_seed, 0)) shuffled.push_back(rows[i]);
-  const auto held_out = std::max<std::size_t>(
-      1, static_cast<std::size_t>(options.test_fraction * static_cast<double>(rows.size())));
+  const auto held_out = options.held_out(rows.size());
   const auto training = std::span(shuffled).first(rows.size() - held_out);
 
   fit_features(table, used, training, options.standardize, format);

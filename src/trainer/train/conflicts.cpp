@@ -33,6 +33,18 @@ constexpr Setting any_interleave{"--interleave", "",
 constexpr Setting any_replay{"--replay", "", [](const TrainOptions& o) { return !o.replay.empty(); }};
 constexpr Setting any_label{"--label", "", [](const TrainOptions& o) { return !o.label.empty(); }};
 constexpr Setting any_ignore{"--ignore", "", [](const TrainOptions& o) { return !o.ignore.empty(); }};
+constexpr Setting any_test_data{"--test-data", "",
+                                [](const TrainOptions& o) { return !o.test_data.empty(); }};
+constexpr Setting any_test_fraction{"--test-fraction", "", [](const TrainOptions& o) {
+                                      return o.test_fraction != TrainOptions().test_fraction;
+                                    }};
+constexpr Setting any_earlier_run{"--init-from", "",
+                                  [](const TrainOptions& o) { return !o.init_from.empty(); }};
+constexpr Setting unscaled{"--standardize", "off", [](const TrainOptions& o) { return !o.standardize; }};
+constexpr Setting any_categorical{"--categorical", "",
+                                  [](const TrainOptions& o) { return !o.categorical.empty(); }};
+constexpr Setting any_missing{"--missing", "", [](const TrainOptions& o) { return o.missing != "auto"; }};
+constexpr Setting unnormalized{"--normalize", "off", [](const TrainOptions& o) { return !o.normalize; }};
 constexpr Setting any_partition{"--data-partition", "",
                                 [](const TrainOptions& o) { return o.data_partition != "global"; }};
 constexpr Setting on_gpu{"--device", "cuda", [](const TrainOptions& o) { return o.device != "cpu"; }};
@@ -50,6 +62,7 @@ constexpr std::string_view state_of_one_rank = "a rank that dies would take a pa
 constexpr std::string_view fixed_ranks = "it needs the same ranks for the whole run";
 constexpr std::string_view depends_on_ranks = "the model would depend on the number of ranks";
 constexpr std::string_view feed_decides = "the feed has read the samples, and decides their order";
+constexpr std::string_view earlier_run_decides = "the earlier run decides how the data are encoded";
 
 struct Conflict {
   Setting first;
@@ -72,6 +85,15 @@ constexpr std::array conflicts{
     Conflict{any_replay, from_feed, feed_decides},
     Conflict{any_label, from_feed, feed_decides},
     Conflict{any_ignore, from_feed, feed_decides},
+    Conflict{any_test_data, from_feed, feed_decides},
+    Conflict{any_earlier_run, from_feed, feed_decides},
+    Conflict{any_test_data, any_test_fraction, "no samples are held out"},
+    Conflict{any_earlier_run, any_label, earlier_run_decides},
+    Conflict{any_earlier_run, any_ignore, earlier_run_decides},
+    Conflict{any_earlier_run, any_categorical, earlier_run_decides},
+    Conflict{any_earlier_run, any_missing, earlier_run_decides},
+    Conflict{any_earlier_run, unnormalized, earlier_run_decides},
+    Conflict{any_earlier_run, unscaled, earlier_run_decides},
     Conflict{is_elastic, any_layout, state_of_one_rank},
     Conflict{is_elastic, any_partition, fixed_ranks},
     Conflict{is_elastic, from_feed, fixed_ranks},

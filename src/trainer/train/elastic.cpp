@@ -73,7 +73,7 @@ class Process {
         stops_run_(std::move(stops_run)),
         options_(elastic_options(options)),
         resumed_(read_checkpoint()),
-        setup_(alone_, options_, environment, resumed_ ? resumed_->checkpoint.integer("step") : 0),
+        setup_(make_setup()),
         store_location_(options_.store.empty() ? options_.output_dir + "/members" : options_.store),
         members_(open_store(store_location_), membership_options(expected_ranks)) {}
 
@@ -115,6 +115,11 @@ class Process {
   std::optional<Resumed> read_checkpoint() {
     Reporter silent;  // a process without a checkpoint need not be the one that begins the run
     return read_resumed(alone_, options_, {environment_.clock, silent, environment_.stop_requested});
+  }
+
+  Setup make_setup() {
+    const std::optional<Resumed> initial = read_initial(alone_, options_, resumed_);
+    return {alone_, options_, environment_, resumed_ ? resumed_->checkpoint.integer("step") : 0, initial};
   }
 
   MembershipOptions membership_options(Rank expected_ranks) {

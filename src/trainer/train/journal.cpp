@@ -20,6 +20,7 @@ void take_recorded_options(TrainOptions& options, const synchronizer::JournalHea
     return std::ranges::count(options.inherited, flag) > 0;
   };
   for (const TrainOption& option : describe(options)) {
+    if (option.flag == "--init-from") continue;  // the user names all files
     const std::optional<std::string> value = recorded.option(option.flag);
     if (value && option.agreement >= Agreement::replay && is_omitted(option.flag) &&
         *value != base::text_of(option.value))

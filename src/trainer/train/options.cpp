@@ -7,6 +7,7 @@
 #include <cmath>
 
 #include "base/error.hpp"
+#include "base/spelling.hpp"
 #include "reducer/layout.hpp"
 #include "tutti/advice.hpp"
 
@@ -87,6 +88,10 @@ float rounded(double rate) {
 }
 
 }  // namespace
+
+std::string as_typed(std::string_view flag, std::string_view value) {
+  return fmt::format("{}{}{}", flag, value.starts_with('-') ? '=' : ' ', base::shell_word(value));
+}
 
 std::optional<Order> order_of(const TrainOptions& options) {
   if (options.order.empty()) return std::nullopt;
@@ -184,13 +189,17 @@ double rmse(const data::Format& format, double loss) {
   return format.target_scale * std::sqrt(2 * loss);
 }
 
+bool Baseline::is_beaten_by(double model_loss) const {
+  return model_loss < 0.97 * loss;
+}
+
 std::string advice(const TrainOptions& options, const data::Split& data, const Baseline& guess, double loss,
                    std::size_t step) {
   constexpr std::size_t first_steps = 100;  // any loss is possible at the start of a run
   if (step < first_steps) return "";
   const data::Dataset& train = data.train;
   const double baseline = guess.loss;
-  if (loss < 0.97 * baseline) return "";
+  if (guess.is_beaten_by(loss)) return "";
   const std::string problem =
       train.classes > 0
           ? fmt::format("the model does not learn: its loss is {:.4g}, and that of guessing {:.4g}", loss,

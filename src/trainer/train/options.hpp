@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -25,7 +26,17 @@ struct TrainOptions {
   /// set.
   std::optional<float> earlier_lr = {};
   std::optional<float> earlier_momentum = {};
+  /// With --init-from, how the earlier run has read its data.
+  std::shared_ptr<const data::Format> earlier_format = {};
 };
+
+/// Whether an option names data. Its value may differ between nodes, but a resumed run inherits it.
+inline bool names_data(std::string_view flag) {
+  return flag == "--data" || flag == "--test-data";
+}
+
+/// Writes an option so that it can be pasted into a shell: "--resume run", or "--resume=-run".
+std::string as_typed(std::string_view flag, std::string_view value);
 
 /// Parses --order; empty means the session's default. Throws InvalidArgument.
 std::optional<Order> order_of(const TrainOptions& options);
@@ -74,6 +85,9 @@ std::string describe_defaults();
 struct Baseline {
   double loss = 0;   ///< the class entropy for cross_entropy, or half the variance of real targets
   double error = 0;  ///< the error rate of always predicting the most frequent class
+
+  /// Whether a model with this loss on the same samples is clearly better.
+  bool is_beaten_by(double model_loss) const;
 };
 
 Baseline baseline_of(const data::Dataset& train, bool squared);

@@ -9,6 +9,9 @@ TUTTI_OPTION(std::string, data, "digits", "SOURCE", "Data", none,
              "file, a directory with IDX files like those of MNIST, text:FILE[:length=64] to predict "
              "characters, words:FILE to predict words, or feed:NAME for the images of tutti feed. Files "
              "may be gzipped")
+TUTTI_OPTION(std::string, test_data, "", "FILE", "Data", none,
+             "Test the model on this table or text, and train on all of --data. The file has the same "
+             "columns as --data")
 TUTTI_OPTION(std::uint64_t, split_seed, 1, "SEED", "Data", checkpoint,
              "Seed the random split into training and test samples, for data sets that have no test set")
 TUTTI_OPTION(double, test_fraction, 0.2, "FRACTION", "Data", replay,
@@ -45,6 +48,9 @@ TUTTI_OPTION(std::string, model, "128", "MODEL", "Model and optimizer", replay,
              "gives a linear model. The other models are residual:WIDTHxBLOCKS; lenet, lstm:UNITS and "
              "rnn:UNITS for images; transformer:WIDTHxBLOCKS for text; and wide:WIDTH[:active=0.05] for "
              "words")
+TUTTI_OPTION(std::string, init_from, "", "RUN", "Model and optimizer", replay,
+             "Start a new run from the model of this run directory or checkpoint. The data are read with the "
+             "columns, scaling and classes of that run")
 TUTTI_OPTION(std::string, activation, "relu", "relu|tanh", "Model and optimizer", replay,
              "Choose the activation function")
 TUTTI_OPTION(std::string, loss, "cross_entropy", "cross_entropy|squared", "Model and optimizer", checkpoint,

@@ -6,6 +6,7 @@
 #include "collectives/choice.hpp"
 #include "collectives/communicator/internal.hpp"
 #include "train/agreement.hpp"
+#include "train/checkpoints/run_state.hpp"
 #include "train/conflicts.hpp"
 #include "train/layouts/placement.hpp"
 #include "train/replica/memory_check.hpp"
@@ -23,7 +24,7 @@ bool steps_on_host(const std::vector<methods::Phase>& phases) {
 }  // namespace
 
 Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
-             std::size_t first_step)
+             std::size_t first_step, const std::optional<Resumed>& initial)
     : world_(world),
       options_(std::move(options)),
       environment_(environment),
@@ -43,6 +44,7 @@ Setup::Setup(Communicator& world, TrainOptions options, const TrainerEnvironment
   require_same_data(world_, options_.data, replica_->data());
   place_model(memory, first_step);
   agreed(world_, [&] { create_model(memory); });
+  if (initial) receive_array(world_, *initial, "parameters", model().parameters, placement_.get());
   agreed(world_, [&] { replica_->select_device(environment_.device, steps_on_host(phases_)); });
   context_.emplace(
       StepContext{world_, options_, environment_.clock, *replica_, output_.logs(), placement_.get(),
@@ -146,8 +148,12 @@ std::string Setup::description(Rank ranks, const std::string& continuing) {
                       : std::to_string(batch),
       replica_->total_steps(),
       options_.sync == TrainOptions().sync ? "" : fmt::format(", --sync {}", options_.sync),
-      chosen.empty() ? "" : ", " + chosen, continuing, replica_->data().summary,
-      model::note_on_outputs(replica_->model_shape()), note.empty() ? "" : "\n" + note,
+      chosen.empty() ? "" : ", " + chosen,
+      continuing.empty() && !options_.init_from.empty()
+          ? fmt::format(", from the model of '{}'", options_.init_from)
+          : continuing,
+      replica_->data().summary, model::note_on_outputs(replica_->model_shape()),
+      note.empty() ? "" : "\n" + note,
       placement_ ? placement_->description(replica_->samples_in_batch(0)) + note_on_failures : "");
 }
 

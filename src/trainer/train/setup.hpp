@@ -10,6 +10,7 @@
 #include "base/non_copyable.hpp"
 #include "methods/policies/policy.hpp"
 #include "parallel/placement.hpp"
+#include "train/checkpoints/resume.hpp"
 #include "train/journal.hpp"
 #include "train/layouts/layout_selector.hpp"
 #include "train/options.hpp"
@@ -25,9 +26,9 @@ namespace tutti::train {
 class Setup : private base::NonCopyable {
  public:
   /// Checks the options, loads the data and creates the model. `first_step` is the number of previous steps.
-  /// Collective. Throws base::AgreedError.
+  /// `initial` is the result of read_initial(). Collective. Throws base::AgreedError.
   Setup(Communicator& world, TrainOptions options, const TrainerEnvironment& environment,
-        std::size_t first_step);
+        std::size_t first_step, const std::optional<Resumed>& initial = {});
 
   Communicator& world() const { return world_; }
 

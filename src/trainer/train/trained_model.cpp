@@ -4,7 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <cmath>
+#include <cstdint>
 #include <iterator>
 #include <optional>
 #include <utility>
@@ -20,16 +20,7 @@ namespace tutti::train {
 namespace {
 
 constexpr std::size_t predictions_per_batch = 1024;
-
-void softmax_in_place(std::span<float> outputs) {
-  const float highest = *std::ranges::max_element(outputs);
-  double sum = 0;
-  for (float& value : outputs) {
-    value = std::exp(value - highest);
-    sum += static_cast<double>(value);
-  }
-  for (float& value : outputs) value = static_cast<float>(static_cast<double>(value) / sum);
-}
+constexpr std::size_t outputs_per_batch = 1 << 22;  ///< a model of words has very many for each sample
 
 /// Returns the constructor of the PyTorch module that computes a layer, or "" if there is none.
 std::string pytorch_module(const model::LayerShape& layer) {
@@ -88,21 +79,33 @@ TrainedModel::TrainedModel(const State& checkpoint, const std::string& path)
   parameters_.assign(parameters.begin(), parameters.end());
 }
 
-std::vector<float> TrainedModel::predict(std::span<const float> x) {
+void TrainedModel::predict(std::span<const float> x,
+                           const std::function<void(std::span<const float>)>& take) {
   const std::size_t features = sequential_->inputs();
-  const std::size_t max_batch = std::max<std::size_t>(1, predictions_per_batch / format_.labels_per_sample);
-  std::vector<float> outputs;
+  const std::size_t predictions = std::min(predictions_per_batch, outputs_per_batch / outputs());
+  const std::size_t max_batch = std::max<std::size_t>(1, predictions / format_.labels_per_sample);
+  std::vector<float> batch;
   while (!x.empty()) {
     const std::size_t samples = std::min(max_batch, x.size() / features);
-    const auto part = sequential_->forward(parameters_, x.first(samples * features), samples);
-    outputs.insert(outputs.end(), part.begin(), part.end());
+    batch.assign_range(sequential_->forward(parameters_, x.first(samples * features), samples));
+    if (options_.loss == "cross_entropy") to_probabilities(batch, outputs());
+    take(batch);
     x = x.subspan(samples * features);
   }
-  if (options_.loss == "cross_entropy") {
-    for (std::size_t i = 0; i < outputs.size(); i += this->outputs())
-      softmax_in_place(std::span(outputs).subspan(i, this->outputs()));
-  }
-  return outputs;
+}
+
+Scores TrainedModel::score(const data::Dataset& set) {
+  Scorer scorer(format_);
+  std::span<const std::uint32_t> labels = set.all_labels();
+  std::span<const float> targets = set.targets;
+  predict(set.values(), [&](std::span<const float> predictions) {
+    scorer.add(predictions, labels, targets);
+    if (set.classes == 0)
+      targets = targets.subspan(predictions.size());
+    else
+      labels = labels.subspan(predictions.size() / outputs());
+  });
+  return scorer.scores();
 }
 
 std::vector<float> TrainedModel::parameters_in_target_unit() const {

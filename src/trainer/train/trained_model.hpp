@@ -1,6 +1,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <span>
 #include <string>
@@ -10,6 +11,7 @@
 #include "model/sequential.hpp"
 #include "train/checkpoints/checkpoint.hpp"
 #include "train/options.hpp"
+#include "train/output/scores.hpp"
 
 namespace tutti::train {
 
@@ -26,9 +28,13 @@ class TrainedModel {
   std::size_t outputs() const { return sequential_->outputs(); }
 
   /// Computes the outputs of the model. `x` contains the features of one or more samples, one after the
-  /// other. The result has outputs() values for each sample. With the loss cross_entropy, these are
-  /// probabilities. For regression, Format::target() converts them to the unit of the target.
-  std::vector<float> predict(std::span<const float> x);
+  /// other. `take` gets the results batch by batch, with outputs() values for each sample. With the loss
+  /// cross_entropy, these are probabilities. For regression, Format::target() converts them to the unit of
+  /// the target.
+  void predict(std::span<const float> x, const std::function<void(std::span<const float>)>& take);
+
+  /// Compares the predictions for samples that have the format() with their labels.
+  Scores score(const data::Dataset& set);
 
   /// Returns the contents of a safetensors file with all parameters. Their names and shapes are those that
   /// PyTorch uses for the same layers in a torch.nn.Sequential. The metadata contain the format of the

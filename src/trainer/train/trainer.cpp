@@ -14,7 +14,9 @@ Summary train(Communicator& world, const TrainOptions& options, const TrainerEnv
   require_same_options(world, options);
   TrainOptions inherited = options;
   std::optional<Resumed> resumed = read_resumed(world, inherited, environment);
-  Setup setup(world, std::move(inherited), environment, resumed ? resumed->checkpoint.integer("step") : 0);
+  std::optional<Resumed> initial = read_initial(world, inherited, resumed);
+  Setup setup(world, std::move(inherited), environment, resumed ? resumed->checkpoint.integer("step") : 0,
+              std::exchange(initial, std::nullopt));
   if (resumed) {
     if (const auto summary = Checkpointer(setup).check_resumed(*resumed)) return *summary;
   }

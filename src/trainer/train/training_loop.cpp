@@ -51,7 +51,6 @@ Summary TrainingLoop::finish() {
     // The store must not say that the run has ended while no file has its model.
     if (setup_.takes_part_in_tests()) test_and_save_alone();
     stepper_->finish();
-    metrics_.forget_test();
   }
   metrics_.end_epoch(*stepper_, step_, true);
   const double seconds = now() - begin_;

@@ -73,6 +73,17 @@ TEST_CASE("the bar fills exactly one line of any width, and keeps the time to go
   }
 }
 
+TEST_CASE("the bar and the lines of a log show the latest reading") {
+  for (const std::size_t columns : {0U, 60U, 80U}) {
+    Run run(columns, 0, 400);
+    run.meter.update(1, 400, {"loss", 2});
+    run.clock.time += Seconds(40);
+    run.meter.update(100, 400, {"loss", 0.25});
+    CHECK_THAT(run.last(), ContainsSubstring(" loss 0.2500") && ContainsSubstring(" to go"));
+    if (columns > 0) CHECK(run.last().size() == 1 + columns);
+  }
+}
+
 TEST_CASE("short steps do not look at the terminal more than five times in a second") {
   Run run(80, 0, 1'000'000);
   run.take_steps(100'000, 1e-4);

@@ -3,7 +3,9 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cstdint>
 #include <string>
+#include <vector>
 
 #include "base/error.hpp"
 #include "base/json.hpp"
@@ -75,7 +77,18 @@ void add_codec_state(State& checkpoint, State codec) {
   checkpoint.add("codec/", codec);
 }
 
+void store_option(State& checkpoint, std::string_view flag, const std::string& value) {
+  checkpoint.set(fmt::format("options/{}", flag), value);
+  if (!base::is_utf8(value))
+    checkpoint.set_array(fmt::format("option_bytes/{}", flag),
+                         std::vector<std::uint8_t>(value.begin(), value.end()));
+}
+
 std::string option_in(const State& checkpoint, std::string_view flag) {
+  if (const std::string exact = fmt::format("option_bytes/{}", flag); checkpoint.contains(exact)) {
+    const auto bytes = checkpoint.array<std::uint8_t>(exact);
+    return {bytes.begin(), bytes.end()};
+  }
   const std::string name = fmt::format("options/{}", flag);
   return checkpoint.contains(name) ? checkpoint.text(name) : "";
 }

@@ -34,6 +34,9 @@ void upgrade_checkpoint(State& state);
 /// Adds the state of the gradient codec, which is empty if there is none.
 void add_codec_state(State& checkpoint, State codec);
 
+/// Stores the value of an option. It need not be UTF-8, since a path may have any bytes.
+void store_option(State& checkpoint, std::string_view flag, const std::string& value);
+
 /// Returns the value of an option in the run that wrote the checkpoint. Empty if it is unknown.
 std::string option_in(const State& checkpoint, std::string_view flag);
 

@@ -7,6 +7,7 @@
 #include <chrono>
 #include <cstdint>
 #include <filesystem>
+#include <memory>
 #include <span>
 #include <string_view>
 #include <thread>
@@ -82,7 +83,7 @@ std::string agree_on_run(Communicator& world, const std::string& resume) {
     const bool is_unknown_here = is_in_run_folders(of_rank_0) && !has_checkpoint(of_rank_0);
     run = of_rank_0 == resume || is_unknown_here ? of_rank_0 : path_of_run(resume);
     base::require(run == of_rank_0,
-                  "the latest run is '{}' here, but '{}' on rank 0; name the run after --resume", run,
+                  "the latest run is '{}' here, but '{}' on rank 0; name the directory of the run", run,
                   of_rank_0);
   });
   return run;
@@ -125,6 +126,21 @@ Resumed share_checkpoint(Communicator& world, Rank source, const std::string& ru
         run.find('/') == std::string::npos ? "." : std::filesystem::path(run).parent_path().string();
   resumed.checkpoint = broadcast_outline(world, source, found.checkpoint);
   return resumed;
+}
+
+/// Gives omitted options the values of --init-from. Throws InvalidArgument if the model would be another one.
+void take_model_options(TrainOptions& options, const State& earlier, Rank ranks) {
+  constexpr std::array<std::string_view, 3> of_model{"--model", "--activation", "--loss"};
+  take_options(options, earlier, ranks, [&](const std::string& flag) {
+    // The defaults of the optimizer depend on the model.
+    return std::ranges::contains(options.inherited, flag) &&
+           (std::ranges::contains(of_model, flag) || flag == "--optimizer" || flag == "--weight-decay");
+  });
+  TrainOptions copy = options;
+  const std::string differing = take_options(
+      copy, earlier, ranks, [&](const std::string& flag) { return std::ranges::contains(of_model, flag); });
+  base::require(differing.empty(), "{} has another model than this run; give {}",
+                as_typed("--init-from", options.init_from), differing);
 }
 
 }  // namespace
@@ -184,6 +200,39 @@ std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
   keep_present_checkpoints(world, options, resumed);
   resumed.restarted = restarted;
   return resumed;
+}
+
+std::optional<Resumed> read_initial(Communicator& world, TrainOptions& options,
+                                    const std::optional<Resumed>& resumed) {
+  if (options.init_from.empty()) return std::nullopt;
+  const auto take_format = [&](const State& checkpoint) {
+    options.earlier_format = std::make_shared<const data::Format>(format_in(checkpoint));
+  };
+  if (resumed) {
+    agreed(world, [&] {
+      base::require(option_in(resumed->checkpoint, "--init-from") == options.init_from,
+                    "the run of '{}' did not begin with {}; leave that option out to continue the run, or "
+                    "begin a new one in another --output-dir",
+                    resumed->path, as_typed("--init-from", options.init_from));
+      take_format(resumed->checkpoint);
+    });
+    return std::nullopt;
+  }
+  const std::string run = agree_on_run(world, options.init_from);
+  const std::optional<checkpoints::Newest> newest =
+      checkpoints::find_newest(world, run, upgrade_checkpoint, /*has_all_nodes=*/true);
+  agreed(world, [&] {
+    if (!newest && world.rank() == 0) throw_no_checkpoint(run, note_on_partial(run));
+  });
+  if (world.rank() == 0 && !newest->found.warning.empty())
+    collectives::log_of(world)(base::Level::warning, "{}", newest->found.warning);
+  Resumed initial = share_checkpoint(world, newest->source, run, newest->found);
+  agreed(world, [&] {
+    take_format(initial.checkpoint);
+    take_model_options(options, initial.checkpoint, world.size());
+  });
+  require_same_options(world, options);  // one rank may have been given a default that another has omitted
+  return initial;
 }
 
 }  // namespace tutti::train

@@ -34,4 +34,10 @@ struct Resumed {
 std::optional<Resumed> read_resumed(Communicator& world, TrainOptions& options,
                                     const TrainerEnvironment& environment);
 
+/// Reads the checkpoint of --init-from, and gives `options` its data format and, where they are omitted, the
+/// options of its model and optimizer. A `resumed` run has all that in its own checkpoint, so nothing is read
+/// or returned then. Collective. Throws AgreedError.
+std::optional<Resumed> read_initial(Communicator& world, TrainOptions& options,
+                                    const std::optional<Resumed>& resumed);
+
 }  // namespace tutti::train

@@ -56,27 +56,28 @@ void take_arrays(const State& found, const std::string& path, Model& model) {
     std::ranges::copy(required_array(found, path, name, values.size()), values.begin());
 }
 
+void receive_array(Communicator& world, const Resumed& resumed, const std::string& name, std::span<float> own,
+                   const parallel::Placement* placement) {
+  std::span<const float> whole;  // on the source only
+  agreed(world, [&] {
+    if (world.rank() == resumed.source)
+      whole = required_array(resumed.checkpoint, resumed.path, name,
+                             placement ? placement->whole_size() : own.size());
+  });
+  std::uint64_t bytes = whole.size_bytes();
+  world.broadcast(bytes, resumed.source, {.name = "size of an array"});
+  const base::ByteWriter copy = [to = std::as_writable_bytes(own)](std::span<const std::byte> chunk) mutable {
+    std::ranges::copy(chunk, to.begin());
+    to = to.subspan(chunk.size());
+  };
+  broadcast_bytes(
+      world, resumed.source, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(whole)); },
+      placement ? placement->taker(own) : copy);
+}
+
 void receive_arrays(Communicator& world, const Resumed& resumed, Model& model,
                     const parallel::Placement* placement) {
-  const auto receive = [&](const std::string& name, std::span<float> own) {
-    std::span<const float> whole;  // on the source only
-    agreed(world, [&] {
-      if (world.rank() == resumed.source)
-        whole = required_array(resumed.checkpoint, resumed.path, name,
-                               placement ? placement->whole_size() : own.size());
-    });
-    std::uint64_t bytes = whole.size_bytes();
-    world.broadcast(bytes, resumed.source, {.name = "size of an array"});
-    const base::ByteWriter copy =
-        [to = std::as_writable_bytes(own)](std::span<const std::byte> chunk) mutable {
-          std::ranges::copy(chunk, to.begin());
-          to = to.subspan(chunk.size());
-        };
-    broadcast_bytes(
-        world, resumed.source, bytes, [&](const base::ByteWriter& write) { write(std::as_bytes(whole)); },
-        placement ? placement->taker(own) : copy);
-  };
-  for (const auto& [name, values] : arrays_of(model)) receive(name, values);
+  for (const auto& [name, values] : arrays_of(model)) receive_array(world, resumed, name, values, placement);
 }
 
 }  // namespace tutti::train

@@ -2,6 +2,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -35,5 +36,9 @@ void take_arrays(const State& found, const std::string& path, Model& model);
 /// `placement`, each rank keeps only its part. Collective. Throws AgreedError.
 void receive_arrays(Communicator& world, const Resumed& resumed, Model& model,
                     const parallel::Placement* placement);
+
+/// The same for only the array `name`.
+void receive_array(Communicator& world, const Resumed& resumed, const std::string& name, std::span<float> own,
+                   const parallel::Placement* placement);
 
 }  // namespace tutti::train

@@ -12,7 +12,6 @@
 
 #include "base/error.hpp"
 #include "base/named_options.hpp"
-#include "base/spelling.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/find_checkpoint.hpp"
 
@@ -21,7 +20,7 @@ namespace {
 
 /// Whether the value of an option makes a process open a file, or connect to an address.
 bool names_resource(std::string_view flag, std::string_view value) {
-  return flag == "--data" || (flag == "--sync" && value.find("address") != std::string_view::npos);
+  return names_data(flag) || (flag == "--sync" && value.find("address") != std::string_view::npos);
 }
 
 /// An option that with_defaults() chooses if the user does not.
@@ -72,15 +71,16 @@ void keep_automatic_values(TrainOptions& options, const State& checkpoint, Rank 
 
 /// Appends an option to a list such as "--lr 0.1 --seed 2".
 void append_option(std::string& list, std::string_view flag, const std::string& value) {
-  list += fmt::format("{}{} {}", list.empty() ? "" : " ", flag, base::shell_word(value));
+  list += (list.empty() ? "" : " ") + as_typed(flag, value);
 }
 
 }  // namespace
 
 void store_options(State& checkpoint, const TrainOptions& options, const TrainOptions& chosen, Rank ranks) {
   for (const auto& [flag, value] : values_of(chosen, Agreement::inherited))
-    checkpoint.set("options/" + flag, value);
-  checkpoint.set("options/--data", options.data);
+    store_option(checkpoint, flag, value);
+  store_option(checkpoint, "--data", options.data);
+  store_option(checkpoint, "--test-data", options.test_data);
   store_setting(checkpoint, synchronizer::Setting{options.sync, options.codec}.resolved(ranks));
   for (const AutomaticOption& option : automatic_options) {
     if (!(options.*option.value)) checkpoint.set_integer(automatic_key(option.flag), 1);
@@ -118,7 +118,7 @@ std::string inherit_options(Communicator& world, TrainOptions& options, const st
     const auto index =
         static_cast<std::size_t>(std::ranges::find(all, flag, &TrainOption::flag) - all.begin());
     return is_omitted_here(flag) &&
-           (flag == "--data" || is_omitted_by_all[index] != 0);  // the data may be elsewhere on each host
+           (names_data(flag) || is_omitted_by_all[index] != 0);  // the data may be elsewhere on each host
   };
   const auto is_inherited = [&](const std::string& flag) {
     // Both options set the end of the run. If the user gives one of them, neither is inherited.
@@ -135,9 +135,9 @@ std::string inherit_options(Communicator& world, TrainOptions& options, const st
       const std::optional<FoundCheckpoint> own = search_checkpoint(run).found;
       base::require(
           own && option_in(own->checkpoint, option.flag) == value,
-          "the checkpoint of rank {} has {} {}, but no checkpoint in '{}' on this node confirms that; a rank "
+          "the checkpoint of rank {} has {}, but no checkpoint in '{}' on this node confirms that; a rank "
           "takes no file or address from another one, so add this option to the command",
-          resumed.source, option.flag, base::shell_word(value), run);
+          resumed.source, as_typed(option.flag, value), run);
     }
     changed = take_options(options, resumed.checkpoint, world.size(), is_inherited);
     keep_automatic_values(options, resumed.checkpoint, world.size());

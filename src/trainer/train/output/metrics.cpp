@@ -13,6 +13,11 @@ namespace {
 
 /// A model fits some samples if its loss is below this fraction of the loss of guessing.
 constexpr double fitted = 0.5;
+/// A training loss still falls if it is below this fraction of the previous one.
+constexpr double falling = 0.9;
+/// The recent loss is a moving average over about this many steps.
+constexpr std::size_t recent_steps = 50;
+constexpr double flush_seconds = 2;
 
 }  // namespace
 
@@ -44,8 +49,23 @@ void Metrics::add_step(StepResult result, std::size_t steps, double seconds, con
   if (setup_.world().rank() != 0 || !setup_.takes_part_in_tests()) return;
   if (setup_.options().log_steps) result.sent_bytes += take_sent_bytes(stepper);
   epoch_.sent_bytes += result.sent_bytes;
+  report_step(result, seconds);
+}
+
+void Metrics::report_step(const StepResult& result, double seconds) {
   setup_.output().logs().step(result, seconds);
-  setup_.environment().reporter.step(result.step, setup_.replica().total_steps());
+  unflushed_seconds_ += seconds;
+  if (setup_.options().log_steps && unflushed_seconds_ >= flush_seconds) {
+    setup_.output().flush();
+    unflushed_seconds_ = 0;
+  }
+  recent_loss_ +=
+      (result.loss - recent_loss_) / static_cast<double>(std::min(++reported_steps_, recent_steps));
+  const Replica& replica = setup_.replica();
+  setup_.environment().reporter.step(
+      result.step, replica.total_steps(),
+      replica.classification() ? recent_loss_ : rmse(replica.data().format, recent_loss_),
+      replica.classification());
 }
 
 /// Each rank uses its part of the test set. Sums of float64 in canonical order are the same on all ranks.
@@ -64,9 +84,15 @@ const Metrics::Test& Metrics::test(TrainingStepper& stepper, bool keeps_model) {
   Test result;
   try {
     if (lacks_model) averaged_model_ = context.replica.read_parameters();
-    const SampleTotals all = on_all_ranks([&] { return context.replica.test(); });
+    std::optional<Scorer> scorer;
+    if (is_last_epoch_ && context.replica.has_predictions()) scorer.emplace(context.replica.data().format);
+    const SampleTotals all = on_all_ranks([&] { return context.replica.test(scorer ? &*scorer : nullptr); });
     const auto samples = static_cast<double>(context.replica.data().test.samples());
     result = {.loss = all.loss / samples, .accuracy = all.correct / samples};
+    if (scorer) {
+      scorer->merge(context.world);
+      result.scores = scorer->scores();
+    }
     // The model may overfit, or the last step may have ruined it, which no training loss has shown yet.
     if (result.loss > fitted * baseline().loss) {
       const std::size_t count = std::min<std::size_t>(256, context.replica.data().train.samples());
@@ -101,16 +127,34 @@ std::uint64_t Metrics::replica_hash() {
                          averaged_model_.empty() ? setup_.replica().read_parameters() : averaged_model_);
 }
 
+/// The mean training loss of an epoch may be dominated by a few early steps, above all with a rare class. So
+/// a model is not judged while that loss still falls, and a good test loss outweighs it.
+std::string Metrics::advice_after(const EpochMetrics& epoch, bool last) {
+  const data::Split& data = setup_.replica().data();
+  const EpochMetrics& before = summary_.last_epoch;
+  const bool may_improve = before.step == 0 || epoch.train_loss < falling * before.train_loss;
+  if (may_improve && !last) return "";
+  std::string text = advice(setup_.options(), data, baseline(), epoch.train_loss, epoch.step);
+  if (!text.empty() &&
+      baseline_of(data.test, setup_.options().loss == "squared").is_beaten_by(epoch.test_loss))
+    text.clear();
+  return text;
+}
+
 void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   const Replica& replica = setup_.replica();
   const std::size_t steps = replica.steps_per_epoch();
   if (setup_.world().rank() == 0) epoch_.sent_bytes += take_sent_bytes(stepper);
   take_totals(stepper);
   const auto [sums, seconds, waiting_seconds, timed_steps, sent_bytes] = std::exchange(epoch_, {});
+  is_last_epoch_ = last;
+  // An earlier test has no scores, and the end of an elastic run may have changed the model.
+  if (last) test_.reset();
   // A newcomer may join just after the others have ended an epoch.
   if (!setup_.takes_part_in_tests() || (setup_.options().elastic && sums.samples == 0 && !last))
     return step_seconds_.clear();
   const Test& tested = test(stepper, last);
+  summary_.scores = tested.scores;
   EpochMetrics metrics{.epoch = (step + steps - 1) / steps, .step = step};
   metrics.train_loss = sums.loss / sums.samples;
   metrics.train_accuracy = sums.correct / sums.samples;
@@ -129,7 +173,7 @@ void Metrics::end_epoch(TrainingStepper& stepper, std::size_t step, bool last) {
   metrics.test_accuracy = tested.accuracy;
   metrics.train_rmse = rmse(replica.data().format, metrics.train_loss);
   metrics.test_rmse = rmse(replica.data().format, metrics.test_loss);
-  metrics.advice = advice(setup_.options(), replica.data(), baseline(), metrics.train_loss, step);
+  metrics.advice = advice_after(metrics, last);
   summary_.last_epoch = metrics;
 
   setup_.output().logs().metrics(json_of(metrics, replica.classification()));

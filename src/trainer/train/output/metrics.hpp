@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <optional>
 #include <span>
+#include <string>
 #include <vector>
 
 #include "train/output/reporter.hpp"
@@ -21,6 +22,7 @@ class Metrics {
     double accuracy = 0;
     /// The loss on some training samples. It is only measured if the model does not fit the test set.
     std::optional<double> training_loss = {};
+    std::optional<Scores> scores = {};  ///< only at the end of the run
   };
 
   /// Sums over the steps since the last end of an epoch.
@@ -39,9 +41,6 @@ class Metrics {
 
   /// Continues the epoch of another process.
   void set_open_epoch(const OpenEpoch& epoch) { epoch_ = epoch; }
-
-  /// Makes the next test() compute, since the model has changed without a step.
-  void forget_test() { test_.reset(); }
 
   /// `steps` is how far the global step has advanced since the previous call.
   void add_step(StepResult result, std::size_t steps, double seconds, const TrainingStepper& stepper);
@@ -73,10 +72,16 @@ class Metrics {
   std::uint64_t take_sent_bytes(const TrainingStepper& stepper);
 
   const Baseline& baseline();
+  void report_step(const StepResult& result, double seconds);
+  std::string advice_after(const EpochMetrics& epoch, bool last);
 
   Setup& setup_;
   std::optional<Baseline> baseline_;  ///< of the training set
   Summary summary_;
+  bool is_last_epoch_ = false;
+  std::size_t reported_steps_ = 0;
+  double recent_loss_ = 0;
+  double unflushed_seconds_ = 0;  ///< duration of the steps that report_step() has logged since it flushed
   std::optional<Test> test_;
   std::vector<float> averaged_model_;
   std::uint64_t sent_bytes_ = 0;

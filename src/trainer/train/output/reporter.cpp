@@ -22,6 +22,8 @@ namespace {
 constexpr base::StoredFormat metrics_format{"metrics", 1};
 constexpr base::StoredFormat steps_format{"steps", 1};
 
+constexpr std::size_t max_listed_classes = 12;
+
 /// Buffered lines are flushed before the end of the epoch once they exceed this size.
 constexpr std::size_t max_pending_bytes = 1 << 20;
 
@@ -52,7 +54,7 @@ void add_exchanges(base::Json& json, const std::optional<Exchanges>& exchanges) 
 std::string table_of(const Summary& summary) {
   std::string text = fmt::format("\n{:<24}{}\n", "ranks", summary.ranks);
   const auto row = [&text](std::string_view name, const std::string& value) {
-    text += fmt::format("{:<24}{}\n", name, value);
+    text += table_row(name, value);
   };
   row("steps", fmt::format("{}{}", summary.steps, summary.stopped ? " (stopped by a signal)" : ""));
   row("parameters", fmt::format("{}", summary.parameters));
@@ -63,6 +65,7 @@ std::string table_of(const Summary& summary) {
     row("training RMSE", fmt::format("{:.5g}", summary.last_epoch.train_rmse));
     row("test RMSE", fmt::format("{:.5g}, in the unit of the target", summary.last_epoch.test_rmse));
   }
+  if (summary.scores) text += detail_rows(*summary.scores, max_listed_classes);
   row("training time", fmt::format("{:.2f} s", summary.seconds));
   if (summary.waited.jobs > 0) {
     const double jobs = 100 * summary.waited.jobs / summary.seconds;
@@ -125,6 +128,7 @@ std::string json_of(const Summary& summary) {
                   {"test_loss", summary.last_epoch.test_loss}};
   if (summary.classification) json["test_accuracy"] = summary.last_epoch.test_accuracy;
   if (!summary.classification) json["test_rmse"] = summary.last_epoch.test_rmse;
+  if (summary.scores && summary.scores->auc) json["test_auc"] = *summary.scores->auc;
   add_exchanges(json, summary.last_epoch.exchanges);
   json["replica_hash"] = fmt::format("{:016x}", summary.replica_hash);
   json["stopped"] = summary.stopped;

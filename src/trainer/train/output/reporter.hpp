@@ -8,6 +8,7 @@
 #include <string_view>
 
 #include "base/non_copyable.hpp"
+#include "train/output/scores.hpp"
 
 namespace tutti::train {
 
@@ -54,6 +55,7 @@ struct Summary {
   double seconds = 0;  ///< duration of training, with tests and checkpoints
   WaitingTimes waited;
   EpochMetrics last_epoch;
+  std::optional<Scores> scores = {};  ///< of the final model on the test set
   bool classification = true;
   std::uint64_t replica_hash = 0;  ///< hash of the parameters, which are equal on all ranks
   /// Number of bytes that a rank sent in the last step as messages. Empty if each rank has the whole model.
@@ -73,8 +75,9 @@ class Reporter : private base::NonCopyable {
   /// `description` is human-readable.
   virtual void started(const std::string& /*description*/) {}
 
-  /// The run has finished `done` of `all` steps.
-  virtual void step(std::size_t /*done*/, std::size_t /*all*/) {}
+  /// The run has finished `done` of `all` steps. `recent` is the training loss of the latest steps, or for
+  /// regression their RMSE.
+  virtual void step(std::size_t /*done*/, std::size_t /*all*/, double /*recent*/, bool /*classification*/) {}
 
   /// An epoch has ended. `epochs` is their total number.
   virtual void epoch(const EpochMetrics& /*metrics*/, std::size_t /*epochs*/, bool /*classification*/) {}

@@ -16,7 +16,6 @@
 
 #include "base/error.hpp"
 #include "base/file.hpp"
-#include "base/spelling.hpp"
 #include "checkpoints/pointer.hpp"
 #include "train/agreement.hpp"
 #include "train/checkpoints/find_checkpoint.hpp"
@@ -52,14 +51,15 @@ void mark_as_latest(const std::string& path) {
 void require_no_run(const std::string& folder) {
   base::require(
       !has_checkpoint(folder) && !fs::exists(base::status_of(fs::path(folder) / RunLog::journal_name)),
-      "'{}' has the model of another run. Continue that run with --resume {}, choose another "
+      "'{}' has the model of another run. Continue that run with {}, choose another "
       "--output-dir, or replace the run with --overwrite",
-      folder, base::shell_word(folder));
+      folder, as_typed("--resume", folder));
   if (const auto elsewhere = checkpoints::find_elsewhere(folder))
     base::fail<InvalidArgument>(
         "'{}' belongs to another run, whose checkpoint of step {} is on the node {}. Continue that run with "
-        "--resume {}, choose another --output-dir, or replace the run with --overwrite",
-        folder, elsewhere->pointer.label.position.step, elsewhere->pointer.node, base::shell_word(folder));
+        "{}, choose another --output-dir, or replace the run with --overwrite",
+        folder, elsewhere->pointer.label.position.step, elsewhere->pointer.node,
+        as_typed("--resume", folder));
 }
 
 /// Shortens the name of the data for the name of a folder: "wine" for "/data/wine.csv.gz".
@@ -259,8 +259,8 @@ bool RunOutput::rescue(State checkpoint) {
   try {
     write_alone(checkpoint);
     const std::string partial = checkpoint.contains("partial") ? note_on_partial(path) : "";
-    log_(base::Level::error, "training has failed after step {}; continue with --resume {}",
-         checkpoint.integer("step"), base::shell_word(path));
+    log_(base::Level::error, "training has failed after step {}; continue with {}",
+         checkpoint.integer("step"), as_typed("--resume", path));
     if (!partial.empty()) log_(base::Level::warning, "{}", partial);
     return true;
   } catch (const std::exception& error) {

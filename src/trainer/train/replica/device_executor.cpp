@@ -103,8 +103,17 @@ class DeviceExecutor : public ModelExecutor {
     const Inputs inputs = upload(batch);
     const float* const outputs = sequential_.forward(values(), inputs.x, batch.samples, stream_.get());
     losses(inputs, outputs, batch.samples, nullptr, nullptr, 1.0F);
+    evaluated_ = {outputs, batch.samples * model_.sequential->outputs()};
     const DeviceTotals found = read(device_totals());
     return {.loss = found.sums[0], .correct = found.sums[1]};
+  }
+
+  std::vector<float> read_outputs() final {
+    std::vector<float> outputs(evaluated_.size());
+    if (!outputs.empty())
+      api_->copy(outputs.data(), evaluated_.data(), evaluated_.size_bytes(), stream_.get());
+    wait();
+    return outputs;
   }
 
   void set_teachers(Teachers teachers) override {
@@ -268,11 +277,12 @@ class DeviceExecutor : public ModelExecutor {
   };
 
   std::vector<Teacher> teachers_;
-  Teachers distillation_;      ///< weight and distance, without the parameters
-  Memory batch_;               ///< samples of the current step
-  Memory totals_;              ///< a DeviceTotals
-  Memory pinned_;              ///< host memory for batches and totals
-  bool is_uploading_ = false;  ///< whether the stream may still read a batch from pinned_
+  Teachers distillation_;             ///< weight and distance, without the parameters
+  Memory batch_;                      ///< samples of the current step
+  Memory totals_;                     ///< a DeviceTotals
+  Memory pinned_;                     ///< host memory for batches and totals
+  std::span<const float> evaluated_;  ///< the outputs of evaluate(), on the GPU
+  bool is_uploading_ = false;         ///< whether the stream may still read a batch from pinned_
 };
 
 /// Computes only gradient() and evaluate() on the GPU, for `subnet`, which divides parameters and optimizer

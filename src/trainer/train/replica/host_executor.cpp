@@ -41,8 +41,11 @@ class HostExecutor final : public ModelExecutor {
 
   model::BatchResult evaluate(const Batch& batch) override {
     model_.sequential->set_training(false);
-    return losses(model_.sequential->forward(model_.parameters, batch.x, batch.samples), batch, 1.0F, {});
+    evaluated_ = model_.sequential->forward(model_.parameters, batch.x, batch.samples);
+    return losses(evaluated_, batch, 1.0F, {});
   }
+
+  std::vector<float> read_outputs() override { return {evaluated_.begin(), evaluated_.end()}; }
 
   void set_teachers(Teachers teachers) override {
     base::require(
@@ -102,6 +105,7 @@ class HostExecutor final : public ModelExecutor {
     return {.loss = sums.loss / labels, .correct = sums.correct / labels};
   }
 
+  std::span<const float> evaluated_;  ///< the outputs of evaluate(), in the last layer
   std::vector<float> output_gradient_;
   Teachers teachers_;
   std::vector<float> teacher_outputs_;  ///< outputs of all other models, one after the other

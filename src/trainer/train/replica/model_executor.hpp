@@ -120,6 +120,9 @@ class ModelExecutor : private base::NonCopyable {
 
   /// Computes the loss of a batch, without a gradient.
   virtual model::BatchResult evaluate(const Batch& batch) = 0;
+  /// Returns the outputs of the model. Call it right after evaluate(). In a pipeline, only the last stage has
+  /// outputs.
+  virtual std::vector<float> read_outputs() = 0;
 
   /// Writes the gradient, multiplied by `scale`, to `out` in host memory. Throws InvalidArgument if there is
   /// a stream().

@@ -52,8 +52,8 @@ std::uint64_t sharing_key(const TrainOptions& options, const MemoryCheck& memory
       fmt::format("{}\n{}\n{}", node, memory.id(), options.data);  // host names need not be unique
   // The same path may lead to different files, as in different working directories.
   const auto text = data::text_source(options.data);
-  for (const std::string& path :
-       {text ? text->file : options.data, base::environment("TUTTI_DATA_DIR").value_or("")}) {
+  for (const std::string& path : {text ? text->file : options.data, options.test_data,
+                                  base::environment("TUTTI_DATA_DIR").value_or("")}) {
     struct stat file = {};
     key += stat(path.c_str(), &file) == 0 ? fmt::format("\n{} {}", file.st_dev, file.st_ino) : "\n";
   }
@@ -239,7 +239,9 @@ data::Split read_data(const TrainOptions& options, const MemoryCheck& memory, st
                      .categorical = options.categorical,
                      .reading = {options.encoding, options.normalize, options.header, options.missing},
                      .standardize = options.standardize,
-                     .max_bytes = memory.part() * static_cast<double>(ranks)});
+                     .max_bytes = memory.part() * static_cast<double>(ranks),
+                     .test_source = options.test_data,
+                     .known = options.earlier_format.get()});
 }
 
 std::optional<NodeData> load_once_per_node(Communicator& world, const TrainOptions& options,

@@ -312,7 +312,7 @@ const std::vector<float>& Replica::read_parameters() {
   return model_.parameters;
 }
 
-SampleTotals Replica::evaluate(const data::Dataset& set, std::size_t count) {
+SampleTotals Replica::evaluate(const data::Dataset& set, std::size_t count, Scorer* scorer) {
   SampleTotals sums;
   for (const auto& [first, last] :
        test_batches(count, reader_, readers_,
@@ -323,6 +323,10 @@ SampleTotals Replica::evaluate(const data::Dataset& set, std::size_t count) {
     gather(set, samples);
     const model::BatchResult result = executor_->evaluate(gathered_batch());
     sums += {result.loss, result.correct, static_cast<double>(samples.size())};
+    if (scorer == nullptr) continue;
+    std::vector<float> predictions = executor_->read_outputs();
+    if (model_.loss == model::Loss::cross_entropy) to_probabilities(predictions, model_.classes);
+    scorer->add(predictions, labels_, targets_);
   }
   return sums;
 }

@@ -16,6 +16,7 @@
 #include "feed/reader.hpp"
 #include "parallel/placement.hpp"
 #include "train/options.hpp"
+#include "train/output/scores.hpp"
 #include "train/replica/memory_check.hpp"
 #include "train/replica/model_executor.hpp"
 #include "train/replica/node_data.hpp"
@@ -145,14 +146,20 @@ class Replica {
   /// samples_in_batch(batch_number).
   SampleTotals gradient(std::size_t batch_number, std::span<float> out);
 
-  /// Tests the model on this rank's part of the test set.
-  SampleTotals test() { return evaluate(data_.split.test, data_.split.test.samples()); }
+  /// Tests the model on this rank's part of the test set, and gives the predictions to `scorer`, if there is
+  /// one.
+  SampleTotals test(Scorer* scorer = nullptr) {
+    return evaluate(data_.split.test, data_.split.test.samples(), scorer);
+  }
+
+  /// Whether test() can have a scorer. A model that computes its own loss has no predictions.
+  bool has_predictions() const { return !computes_own_loss(); }
 
   /// The same for `count` samples that are spread over the training set, which has at least so many.
   SampleTotals test_on_training_set(std::size_t count) { return evaluate(data_.split.train, count); }
 
  private:
-  SampleTotals evaluate(const data::Dataset& set, std::size_t count);
+  SampleTotals evaluate(const data::Dataset& set, std::size_t count, Scorer* scorer = nullptr);
 
   friend void join_feed(Communicator& world, Replica& replica, std::size_t step);
 

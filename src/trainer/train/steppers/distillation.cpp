@@ -29,7 +29,7 @@ class DistillationStepper final : public TrainingStepper {
         leader_comm_(collectives::split_internally(context.world, is_leader() ? 0 : 1)) {
     context.replica.set_reducing_ranks(ranks_in(group_));
     Model& model = context.replica.model();
-    if (step > 0 || group_ == 0) return;
+    if (step > 0 || group_ == 0 || !context.options.init_from.empty()) return;
     model.sequential->initialize(model.parameters, base::mix(context.options.seed) + group_);
     context.replica.executor().load(ModelExecutor::Arrays::parameters);
   }

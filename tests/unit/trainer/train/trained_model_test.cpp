@@ -28,13 +28,19 @@ State example(const std::vector<float>& parameters) {
   return checkpoint;
 }
 
+std::vector<float> outputs_of(TrainedModel& model, const std::vector<float>& x) {
+  std::vector<float> outputs;
+  model.predict(x, [&](std::span<const float> batch) { outputs.append_range(batch); });
+  return outputs;
+}
+
 }  // namespace
 
 TEST_CASE("a model from a checkpoint computes the probabilities of its classes") {
   const std::vector<float> parameters{1, 0, 0, 1, 0, 0};  // the outputs are the inputs
   TrainedModel model(example(parameters), "c");
   CHECK(model.format().classes == std::vector<std::string>{"no", "yes"});
-  const std::vector<float> outputs = model.predict(std::vector<float>{0, 0, 1, 0});
+  const std::vector<float> outputs = outputs_of(model, {0, 0, 1, 0});
   REQUIRE(outputs.size() == 4);
   CHECK(outputs[0] == Approx(0.5));
   CHECK(outputs[2] == Approx(0.7310586));  // e / (e + 1)
@@ -52,7 +58,7 @@ TEST_CASE("an exported regression has outputs in the unit of the target") {
   checkpoint.set("data_format", to_json(format).dump());
   checkpoint.set("options/--loss", "squared");
   TrainedModel model(checkpoint, "c");
-  CHECK(model.format().target(static_cast<double>(model.predict(std::vector<float>{1, 1})[0])) == 550'000);
+  CHECK(model.format().target(static_cast<double>(outputs_of(model, {1, 1})[0])) == 550'000);
   const State exported = State::decode(model.safetensors());
   CHECK(std::ranges::equal(exported.array<float>("0.weight"), std::vector<float>{200'000, -100'000}));
   CHECK(exported.array<float>("0.bias")[0] == 450'000);
