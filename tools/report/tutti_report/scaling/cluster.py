@@ -5,48 +5,13 @@ import itertools
 import os
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from ..command_line import Failure, words
 from ..jobs import Runner, mpirun
+from .host_file import Host, read_hostfile
 
 NETWORK_VARIABLES = "(NCCL|UCX|FI)_"
-
-
-@dataclass
-class Host:
-    name: str  # as the launcher knows it
-    slots: int = 0
-    settings: str = ""  # the rest of its line in a host file, such as port=22
-
-
-def read_hostfile(path: Path) -> list[Host]:
-    """Reads lines such as "node1 slots=4" of Open MPI and "node1:4" of MPICH.
-
-    A line without a number has one slot. The lines of a host add up, as in the node files of PBS.
-    """
-    try:
-        lines = [line.partition("#")[0].strip() for line in path.read_text(errors="replace").splitlines()]
-    except OSError as error:
-        raise Failure(f"cannot read --hostfile '{path}': {error.strerror}") from None
-    hosts: dict[str, Host] = {}
-    for number, line in enumerate(lines, 1):
-        if not line:
-            continue
-        name, *settings = re.sub(r"\s*=\s*", "=", line).split()
-        counts = [word for word in settings if re.match("(max.)?(slots|cpu|count)(.max)?=", word)]
-        slots = min(counts, key=lambda word: "max" in word, default="=1").partition("=")[2]
-        if name.count(":") == 1:  # an IPv6 address has more
-            name, slots = name.split(":")
-        if not re.fullmatch("[1-9][0-9]*", slots):
-            raise Failure(f"{path}:{number}: '{slots}' slots; expected a line such as 'node1 slots=4'")
-        host = hosts.setdefault(name, Host(name))
-        host.slots += int(slots)
-        host.settings = "".join(f" {word}" for word in settings if word not in counts)
-    if not hosts:
-        raise Failure(f"--hostfile '{path}' has no node; expected lines such as 'node1 slots=4'")
-    return list(hosts.values())
 
 
 def read_allocation(runner: Runner) -> list[Host]:

@@ -17,7 +17,8 @@ from ..content import bit_rate, counted, size
 from ..files import Record, grouped
 from ..jobs import Result, Runner, bench_rows, csv_lines, json_in
 from . import user_command
-from .cluster import NETWORK_VARIABLES, Cluster, Host, variables_matching
+from .cluster import NETWORK_VARIABLES, Cluster, variables_matching
+from .host_file import Host
 from .lost_hosts import first_error
 from .plan import LAYERS, UNPLANNED_SECONDS, Job, Timetable
 from .result_file import ResultFile

@@ -19,7 +19,8 @@ from enum import IntEnum
 from ..command_line import Failure
 from ..content import listed
 from ..jobs import Result, Runner
-from .cluster import Cluster, Host
+from .cluster import Cluster
+from .host_file import Host
 from .results import Loss
 
 LAUNCHES_AT_ONCE = 64  # each is a launcher on this machine
