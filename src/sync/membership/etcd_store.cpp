@@ -70,11 +70,23 @@ struct Curl {
   decltype(&curl_easy_strerror) describe = library.find<decltype(curl_easy_strerror)>("curl_easy_strerror");
 };
 
-/// The server has refused a password or a certificate, or has no valid certificate itself.
+/// A failure that waiting cannot mend: the server has refused a password or a certificate, has no valid
+/// certificate itself, or is not the JSON gateway of etcd.
 class Refused : public SystemError {
  public:
   using SystemError::SystemError;
 };
+
+/// The server has accepted the connection, and closed it without a response.
+class HungUp : public SystemError {
+ public:
+  using SystemError::SystemError;
+};
+
+constexpr std::string_view gateway_advice =
+    "name the client port of etcd 3.4 or later, and start etcd with its JSON gateway (enable-grpc-gateway)";
+constexpr std::string_view tls_advice = "it expects TLS, so write etcds:// instead of etcd://";
+constexpr std::string_view plain_advice = "it does not use TLS, so write etcd:// instead of etcds://";
 
 /// Sends requests over a connection that it keeps open. For one thread at a time.
 class HttpClient : private base::NonCopyable {
@@ -122,6 +134,13 @@ class HttpClient : private base::NonCopyable {
     if (result == CURLE_SSL_CERTPROBLEM ||
         (result != CURLE_OK && problem.find("certificate") != std::string_view::npos))
       base::fail<Refused>("{}; name a client certificate in ETCDCTL_CERT and ETCDCTL_KEY", problem);
+    if (result == CURLE_SSL_CONNECT_ERROR &&
+        (problem.contains("wrong version number") || problem.contains("unexpected TLS packet")))
+      base::fail<Refused>("{}; {}", problem, plain_advice);
+    if (result == CURLE_UNSUPPORTED_PROTOCOL || result == CURLE_WEIRD_SERVER_REPLY)
+      base::fail<Refused>("{}; {}", problem, gateway_advice);
+    if (result == CURLE_GOT_NOTHING || result == CURLE_RECV_ERROR || result == CURLE_SSL_CONNECT_ERROR)
+      throw HungUp(std::string(problem));
     if (result != CURLE_OK) throw SystemError(std::string(problem));
     curl_.info(handle_, CURLINFO_RESPONSE_CODE, &response.status);
     return response;
@@ -232,6 +251,7 @@ class EtcdStore final : public BuiltInStore {
   Json transact(const Json& transaction) {
     std::unique_ptr<HttpClient> client = take_client();
     std::string problem;
+    std::string refusal;
     for (std::size_t attempt = 0; attempt < servers_.size(); ++attempt) {
       const std::size_t index = current_;
       try {
@@ -242,13 +262,32 @@ class EtcdStore final : public BuiltInStore {
         return answer;
       } catch (const std::runtime_error& error) {
         problem = fmt::format("cannot use etcd at {}: {}", servers_[index].text(), error.what());
-        // A wrong setting fails the very first request. A later refusal may be an attack or a restart of the
-        // server, and must not end the run.
-        if (dynamic_cast<const Refused*>(&error) != nullptr && !has_answered_) throw InvalidArgument(problem);
+        if (dynamic_cast<const Refused*>(&error) != nullptr) refusal = problem;
+        if (dynamic_cast<const HungUp*>(&error) != nullptr && !has_answered_ &&
+            uses_other_scheme(*client, servers_[index]))
+          refusal = fmt::format("{}; {}", problem, scheme_ == "http" ? tls_advice : plain_advice);
         current_ = (index + 1) % servers_.size();
       }
     }
+    // A wrong setting fails the very first request. A later refusal may be an attack or a restart of the
+    // server, and must not end the run.
+    if (!refusal.empty() && !has_answered_) throw InvalidArgument(refusal);
     throw SystemError(problem);
+  }
+
+  /// etcd hangs up if only one end uses TLS, but so does a proxy whose server is not up yet. This request
+  /// tells them apart. It carries no login and no data.
+  bool uses_other_scheme(HttpClient& client, const net::Address& server) const {
+    const bool tries_tls = scheme_ == "http";
+    try {
+      const HttpClient::Response response =
+          client.post(fmt::format("{}://{}/version", tries_tls ? "https" : "http", server.text()), "", "");
+      return tries_tls || response.status != 400;  // with which a server refuses a request without TLS
+    } catch (const Refused& error) {
+      return tries_tls && std::string_view(error.what()).contains("certificate");
+    } catch (const SystemError&) {
+      return false;
+    }
   }
 
   /// Each thread needs a connection of its own, so that a request that hangs delays no other.
@@ -296,12 +335,29 @@ class EtcdStore final : public BuiltInStore {
       base::fail<Refused>(
           "{:.200}; set ETCDCTL_USER to USER:PASSWORD of a user who may write under this prefix",
           response.body);
-    if (response.status != 200)
-      base::fail<SystemError>("HTTP status {}: {:.200}", response.status, response.body);
-    // Without this field, the answer of some other server would look like a missing key.
-    Json result = Json::parse(response.body);
-    if (!result.contains("header")) throw SystemError("its response does not come from etcd");
-    return result;
+    if (response.status != 200) fail_with_status(response);
+    try {
+      // Without this field, the answer of some other server would look like a missing key.
+      if (Json result = Json::parse(response.body); result.contains("header")) return result;
+    } catch (const Json::Error&) {  // NOLINT(bugprone-empty-catch): reported below
+    }
+    base::fail<Refused>("its response does not come from etcd; {}", gateway_advice);
+  }
+
+  [[noreturn]] static void fail_with_status(const HttpClient::Response& response) {
+    const std::string_view body = response.body;
+    const std::string problem =
+        fmt::format("HTTP status {}: {:.200}", response.status, body.substr(0, body.find_first_of("\r\n")));
+    // A server that is starting or overloaded, or a proxy before it, answers with these.
+    if (response.status == 408 || response.status == 429 ||
+        (response.status >= 500 && response.status != 501))
+      throw SystemError(problem);
+    if (body.contains("CommonName"))
+      base::fail<Refused>(
+          "{}; etcd's JSON gateway, which tutti uses, allows no login by certificate. Name a certificate "
+          "without a common name in ETCDCTL_CERT, and set ETCDCTL_USER to USER:PASSWORD",
+          problem);
+    base::fail<Refused>("{}; {}", problem, body.contains("HTTPS") ? tls_advice : gateway_advice);
   }
 
   std::string scheme_;
