@@ -125,7 +125,8 @@ class Trial(Job):
         self.scenario = scenario
         self.etcd = re.fullmatch(r"etcd://(.*:(\d+))/.*", store_options[1]) if store_options else None
         self.options = prepare(folder, scenario.shards)
-        self.injections = {0: f"checkpoint rename 1 {KILL}"} if scenario.is_elastic else {}
+        # The first rename only tests the directory.
+        self.injections = {0: f"checkpoint rename 2 {KILL}"} if scenario.is_elastic else {}
         self.injections[victim] = injection
 
     def read(self, key):

@@ -214,6 +214,15 @@ def disk():
     subprocess.run(["umount", "--lazy", "disk"])
 
 
+def test_a_directory_in_which_files_cannot_be_renamed_is_refused_at_the_start():
+    fault = {
+        "LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"),
+        "INJECT_FAULT": f"checkpoint rename 1 {errno.ENOSYS} on",
+    }
+    assert "cannot rename a file in" in run(*TRAIN, "--output-dir", "run", status=REFUSED, env=fault)
+    assert not list(Path("run").glob("room*"))
+
+
 def test_a_full_disk(disk, folder):
     assert "has no room for 2 checkpoints of" in train(
         "--epochs", 100000, "--output-dir", "disk/run", status=REFUSED

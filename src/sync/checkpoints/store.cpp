@@ -56,7 +56,8 @@ void link_as(const fs::path& from, const fs::path& to) {
   if (error) base::fail<SystemError>("cannot write '{}': {}", to.string(), error.message());
 }
 
-/// Probes by briefly allocating the bytes, because the reported free space ignores quotas.
+/// Probes by briefly allocating the bytes, because the reported free space ignores quotas. Throws
+/// SystemError if files cannot be created or renamed there.
 bool has_room(const fs::path& folder, std::uint64_t bytes) {
   const fs::path probe = folder / fmt::format("room.{}.{}", base::host_name(), base::process_id());
   const int file = open(probe.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0600);
@@ -65,7 +66,16 @@ bool has_room(const fs::path& folder, std::uint64_t bytes) {
   const int problem = errno;
   close(file);
   std::error_code error;
-  fs::remove(probe, error);
+  const fs::path renamed = probe.string() + ".renamed";
+  fs::rename(probe, renamed, error);
+  std::error_code ignored;
+  fs::remove(error ? probe : renamed, ignored);
+  if (error == std::errc::no_space_on_device) return false;
+  if (error)
+    base::fail<SystemError>(
+        "cannot rename a file in '{}': {}; checkpoints need a file system that can, which a mounted bucket "
+        "often cannot, so choose another directory",
+        folder.string(), error.message());
   if (result == 0) return true;
   if (problem == ENOSPC || problem == EDQUOT || problem == EFBIG) return false;
   const fs::space_info space = fs::space(folder, error);  // this file system cannot reserve
