@@ -65,7 +65,9 @@ class Ranks {
       : processes_(static_cast<std::size_t>(ranks), 0), is_elastic_(is_elastic) {
     sigaddset(&signals_, SIGCHLD);
     if (is_elastic_) sigaddset(&signals_, SIGALRM);
-    pthread_sigmask(SIG_BLOCK, &signals_, &original_mask_);
+    sigset_t blocked = signals_;
+    sigaddset(&blocked, base::formed_job_signal);
+    pthread_sigmask(SIG_BLOCK, &blocked, &original_mask_);
     int error = 0;
     for (std::size_t rank = 0; rank < processes_.size() && error == 0; ++rank) error = start(rank);
     if (error == 0) return;
@@ -105,6 +107,12 @@ class Ranks {
     siginfo_t info{};
     return waitid(P_PID, static_cast<id_t>(process), &info, WSTOPPED | WNOHANG | WNOWAIT) == 0 &&
            info.si_pid != 0;
+  }
+
+  /// Nothing takes the signal of the ranks, so it stays pending.
+  static bool has_job_formed() {
+    sigset_t pending{};
+    return sigpending(&pending) == 0 && sigismember(&pending, base::formed_job_signal) == 1;
   }
 
   /// After training has ended, running ranks may be saving a checkpoint, but suspended ones would never exit.
@@ -161,6 +169,8 @@ class Ranks {
         status_ = status;
       // After a usage error, rank 0 has printed the message, and the others would only repeat it.
       if (rank == 0 && status == usage_error_status && !has_run_ended_) kill_all();
+      // The others have nothing to save yet, and would wait for this rank until their timeout.
+      if (!is_elastic_ && status != 0 && !has_job_formed()) kill_all();
     }
   }
 

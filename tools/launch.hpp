@@ -10,7 +10,8 @@ namespace tutti::tools {
 /// Returns the subcommand with the option --ranks, by which it starts its processes itself, without mpirun.
 ///
 /// The process that reads this option starts the ranks, and then only waits for them. It forwards signals to
-/// all ranks. If a rank dies, the others are not killed, so that they can save the model.
+/// all ranks. If a rank dies after the job has formed, the others are not killed, so that they can save the
+/// model.
 ///
 /// If `is_elastic` returns true once the options are read, a process that is killed is replaced, and the job
 /// succeeds if one process does and none fails afterwards. `factor` multiplies the number of ranks; it is

@@ -46,10 +46,10 @@ constexpr std::array commands{
             tools::describe_explain},
 };
 
-/// Throws UsageError for a TUTTI_ variable that tutti does not read, which is probably a typo.
+/// Throws UsageError for a TUTTI_ variable that is probably a typo.
 void check_environment() {
-  const std::vector<std::string> unknown = base::unknown_variables();
-  if (!unknown.empty()) throw tools::UsageError(base::unknown_variable_message(unknown.front()));
+  if (const std::string message = base::misspelled_variable(); !message.empty())
+    throw tools::UsageError(message);
 }
 
 void require_written_output() {

@@ -7,7 +7,9 @@ import socket
 import subprocess
 from pathlib import Path
 
+import pytest
 from jobs import ranks_in
+from launchers import slurm_variables
 from programs import TUTTI, Background, assert_line, processes_in, run, wait_for_no_process
 
 TRAIN = [TUTTI, "train"]
@@ -39,6 +41,31 @@ def test_the_variables_of_torchrun_give_the_same_model():
     assert re.search("hash [0-9a-f]+", output)[0] in run(*command, env=variables | {"RANK": "0"})
     for rank in others:
         rank.finish(0)
+
+
+def placed_by_slurm(rank, nodes, node):
+    """Each node has one task, and an address of its own on the loopback interface."""
+    place = slurm_variables(rank, [1] * nodes, hosts=f"127.0.0.[1-{nodes}]")
+    return place | {"SLURM_GTIDS": str(rank), "SLURMD_NODENAME": f"127.0.0.{node}"}
+
+
+def test_the_ranks_find_rank_0_on_the_last_node_of_a_slurm_step():
+    others = [
+        Background(TUTTI, "info", env=placed_by_slurm(rank, 3, node=rank), log=f"log{rank}")
+        for rank in (1, 2)
+    ]
+    assert_line(r"^ranks +3", run(TUTTI, "info", env=placed_by_slurm(0, 3, node=3)))
+    for rank in others:
+        rank.finish(0)
+
+
+def test_rank_0_knows_if_the_others_will_not_find_it():
+    assert "set MASTER_ADDR=127.0.0.40" in run(TUTTI, "info", env=placed_by_slurm(0, 40, node=40), status=2)
+
+
+def test_a_task_of_flux_without_mpi_does_not_train_alone():
+    task = {"FLUX_JOB_ID": "f1", "FLUX_JOB_SIZE": "2", "FLUX_JOB_NNODES": "2", "FLUX_TASK_RANK": "0"}
+    assert "Flux has started this process as rank 0" in run(*TRAIN, "--output-dir", "", env=task, status=2)
 
 
 def test_a_wrong_argument_is_reported_once():
@@ -81,6 +108,19 @@ def test_a_killed_rank_is_named_and_the_others_save_the_model(folder):
     os.kill(last, signal.SIGKILL)
     assert_line(rf"rank 2 \(pid {last}\) was ended by a signal", job.finish(137))
     assert list(Path("run").glob("*.tutti"))
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_rank_that_dies_before_the_job_has_formed_ends_the_others(folder, victim):
+    # With this timeout, the others would outlast the test.
+    fault = {
+        "LD_PRELOAD": str(TUTTI.parent / "tests/programs/libinject_fault.so"),
+        "TUTTI_TIMEOUT": "1000000",
+    }
+    fault["INJECT_FAULT"] = f"socket {'connect' if victim else 'accept4'} 1 0"
+    output = run(*TRAIN, "--ranks", 2, "--output-dir", "", env=fault, status=137)
+    assert_line(rf"rank {victim} \(pid \d+\) was ended by a signal", output)
+    assert not processes_in(folder)
 
 
 def test_a_frozen_rank_does_not_outlive_the_failed_job(folder):

@@ -75,6 +75,34 @@ def test_a_job_can_start_again_and_so_can_its_children(launcher):
     assert run_ranks(2, body, **options) == [[("TCP" if launcher == "srun" else "MPI", 3)] * 2] * 2
 
 
+def under_open_mpi(rank, size, local_rank, local_size, nodes=""):
+    names = ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")
+    place = zip(names, (rank, size, local_rank, local_size), strict=True)
+    return {f"OMPI_COMM_WORLD_{name}": str(value) for name, value in place} | {
+        "OMPI_MCA_orte_num_nodes": nodes
+    }
+
+
+@pytest.mark.parametrize(
+    "variables, node",
+    [
+        (slurm_variables(3, [3, 1]), "1"),
+        (slurm_variables(2, [1, 1, 3]), "2"),
+        (under_open_mpi(3, 4, 1, 2, nodes="2"), "1"),
+        (under_open_mpi(3, 4, 0, 1, nodes="2"), None),
+        (under_open_mpi(3, 4, 0, 1), None),
+        (under_open_mpi(3, 4, 3, 4), "0"),
+    ],
+)
+def test_group_rank_is_the_number_of_the_node_or_unset(variables, node):
+    def body():
+        os.environ.update(variables)
+        launch.read_launcher()
+        assert os.environ.get("GROUP_RANK") == node
+
+    in_forked_child(body)
+
+
 @pytest.mark.parametrize("launcher", ["openmpi", "mpich", "srun"])
 def test_jobs_on_one_node_do_not_mix(launcher):
     all_have_started = PROCESSES.Barrier(4)

@@ -10,10 +10,13 @@
 #include <algorithm>
 #include <atomic>
 #include <fstream>
+#include <ranges>
+#include <set>
 #include <sstream>
 #include <vector>
 
 #include "base/error.hpp"
+#include "base/host_list.hpp"
 #include "base/named_options.hpp"
 #include "base/options.hpp"
 #include "base/process.hpp"
@@ -93,6 +96,10 @@ std::optional<Launcher> torchrun() {
 
 bool is_mpi_turned_off() {
   return text_in("TUTTI_MPI") == "off";
+}
+
+bool is_told_to_run_alone() {
+  return text_in("TUTTI_ALONE") == "on";
 }
 
 // Open MPI 4 and PMI let each rank initialize MPI only once, and abort the job at the second attempt. So the
@@ -198,18 +205,39 @@ std::optional<Launcher> pmix() {
                   .job = job};
 }
 
-/// Returns the first host of a Slurm hostlist: "gpu07" for "gpu[07-09,12],cpu1".
-std::string first_host_in(const std::string& list) {
-  std::string host;
-  for (std::size_t at = 0; at < list.size() && list[at] != ','; ++at) {
-    if (list[at] != '[') {
-      host += list[at];
-      continue;
-    }
-    host += list.substr(at + 1, list.find_first_of(",-]", at) - at - 1);
-    at = std::min(list.find(']', at), list.size());
+/// Returns the nodes of this Slurm step, in the order in which they get their ranks as far as Slurm tells. It
+/// sorts its list by name, but a heterogeneous job numbers the ranks component by component.
+std::vector<std::string> nodes_of_step() {
+  std::vector<std::string> nodes = hosts_in(text_in("SLURM_STEP_NODELIST"));
+  std::ranges::subrange<std::vector<std::string>::iterator> rest = nodes;
+  for (int component = 0;; ++component) {
+    std::string list = text_in(fmt::format("SLURM_JOB_NODELIST_HET_GROUP_{}", component).c_str());
+    if (list.empty()) list = text_in(fmt::format("SLURM_JOB_NODELIST_PACK_GROUP_{}", component).c_str());
+    if (list.empty()) return nodes;
+    const std::vector<std::string> names = hosts_in(list);
+    const std::set<std::string> members(names.begin(), names.end());
+    rest =
+        std::ranges::stable_partition(rest, [&](const std::string& node) { return members.contains(node); });
   }
-  return host;
+}
+
+/// Returns the ranks of this node, from SLURM_GTIDS. Empty if Slurm does not tell.
+std::vector<Rank> ranks_of_slurm_node() {
+  std::vector<Rank> ranks;
+  std::istringstream entries(text_in("SLURM_GTIDS"));
+  for (std::string entry; std::getline(entries, entry, ',');) {
+    if (!read_number(entry, ranks.emplace_back())) return {};
+  }
+  return ranks;
+}
+
+/// Returns this node if it has rank 0, and otherwise the most likely one of the others.
+std::string slurm_node_of_rank_0(const std::vector<Rank>& local_ranks) {
+  std::vector<std::string> nodes = nodes_of_step();
+  std::string own = text_in("SLURMD_NODENAME");
+  if (std::ranges::contains(local_ranks, 0) && std::ranges::contains(nodes, own)) return own;
+  if (!local_ranks.empty() && nodes.size() > 1) std::erase(nodes, own);
+  return nodes.empty() ? "" : nodes.front();
 }
 
 /// Returns a node's task count from SLURM_STEP_TASKS_PER_NODE, in which "4(x2),3" means 4, 4, 3.
@@ -228,10 +256,16 @@ std::optional<Rank> count_of_node(const std::string& list, Rank node) {
   return std::nullopt;
 }
 
-/// Whether a PMI job ID ("7.2") or PMIx namespace ("slurm.pmix.7.2") belongs to this job step. A nested srun
-/// inherits those of the outer step.
+/// Whether an ID of PMI or PALS ("7.2") or a PMIx namespace ("slurm.pmix.7.2") belongs to this job step. A
+/// nested srun inherits those of the outer step.
 bool names_this_step(const std::string& name) {
   return name.ends_with(fmt::format(".{}", text_in("SLURM_STEP_ID")));
+}
+
+/// Whether this step uses the plug-in cray_shasta, which imitates PALS. Its PMI_JOBID does not name the step.
+bool has_cray_plugin() {
+  return has_value("PALS_APID") ? names_this_step(text_in("PALS_APID"))
+                                : text_in("SLURM_MPI_TYPE") == "cray_shasta";
 }
 
 /// In `srun -n 4 --pty bash`, only one task has the terminal, and its shell gives each command a process
@@ -247,11 +281,15 @@ std::optional<Launcher> slurm() {
   const auto size = number_in("SLURM_STEP_NUM_TASKS");
   if (!rank || !size) return std::nullopt;
   if (is_command_of_interactive_step()) return std::nullopt;
-  const bool is_pmi_inherited = has_value("PMI_JOBID") && !names_this_step(text_in("PMI_JOBID"));
+  const std::string pmi_job = text_in("PMI_JOBID");
+  const bool is_pmi_of_cray = has_cray_plugin() && !pmi_job.contains('.');
+  const bool is_pmi_inherited = !pmi_job.empty() && !names_this_step(pmi_job) && !is_pmi_of_cray;
   const bool is_inner_pmi = !is_pmi_inherited && number_in("PMI_SIZE").value_or(*size) != *size;
   if (is_inner_pmi) return std::nullopt;
   const bool has_pmix = has_value("PMIX_RANK") && names_this_step(text_in("PMIX_NAMESPACE"));
-  const bool has_pmi = has_value("PMI_SIZE") && !is_pmi_inherited && can_reach_pmi();
+  const bool has_pmi = has_cray_plugin() || (has_value("PMI_SIZE") && !is_pmi_inherited && can_reach_pmi());
+  // The counts of a heterogeneous job are not in the order of SLURM_NODEID.
+  const std::vector<Rank> local_ranks = ranks_of_slurm_node();
   return Launcher{
       .kind = Kind::slurm,
       .name = has_pmix  ? "Slurm with PMIx"
@@ -260,24 +298,67 @@ std::optional<Launcher> slurm() {
       .rank = *rank,
       .size = size,
       .local_rank = number_in("SLURM_LOCALID"),
-      .local_size =
-          count_of_node(text_in("SLURM_STEP_TASKS_PER_NODE"), number_in("SLURM_NODEID").value_or(0)),
+      .local_size = !local_ranks.empty() ? static_cast<Rank>(local_ranks.size())
+                                         : count_of_node(text_in("SLURM_STEP_TASKS_PER_NODE"),
+                                                         number_in("SLURM_NODEID").value_or(0)),
       .offers_mpi = has_pmix || has_pmi,
       .job = fmt::format("Slurm {} {}.{} {}", text_in("SLURM_CLUSTER_NAME"), text_in("SLURM_JOB_ID"),
                          text_in("SLURM_STEP_ID"), text_in("SLURM_RESTART_COUNT")),
-      .master_host = first_host_in(text_in("SLURM_STEP_NODELIST"))};
+      .master_host = slurm_node_of_rank_0(local_ranks)};
 }
 
-/// A launcher with PMI that is neither Hydra nor Slurm, such as that of Cray's PALS.
+/// A launcher with PMI that is neither Hydra nor Slurm.
 std::optional<Launcher> other_pmi() {
   const bool is_of_slurm =
       has_value("PMI_SIZE") && number_in("PMI_SIZE") == number_in("SLURM_STEP_NUM_TASKS");
   return is_of_slurm ? std::nullopt : pmi();
 }
 
+/// Whether PRRTE, which Flux and PALS can start, has set the variables of PMIx.
+bool is_under_prrte() {
+  return text_in("PMIX_NAMESPACE").starts_with("prte");
+}
+
+/// Detects a task of `flux run`. Depending on its option pmi, it offers PMI, PMIx, the interface of PALS, or
+/// none of them.
+std::optional<Launcher> flux() {
+  const auto rank = number_in("FLUX_TASK_RANK");
+  const auto size = number_in("FLUX_JOB_SIZE");
+  const bool is_inner_pmi = number_in("PMI_SIZE") && number_in("PMI_SIZE") != size && other_pmi();
+  if (!rank || !size || is_inner_pmi || is_under_prrte()) return std::nullopt;
+  const bool has_pmi = number_in("PMI_SIZE") == size;
+  const bool has_pmix = !has_pmi && pmix();
+  return Launcher{.kind = has_pmix ? Kind::pmix : Kind::mpich,
+                  .name = "Flux",
+                  .rank = *rank,
+                  .size = size,
+                  .local_rank = number_in("FLUX_TASK_LOCAL_ID"),
+                  .local_size = number_in("FLUX_JOB_NNODES") == 1 ? size : std::nullopt,
+                  .offers_mpi = has_pmi ? can_reach_pmi() : has_pmix || has_value("PALS_APID"),
+                  // An ID is unique only within its instance of Flux.
+                  .job = fmt::format("Flux {} {}", text_in("FLUX_JOB_ID_PATH"), text_in("FLUX_JOB_ID"))};
+}
+
+/// Detects the mpiexec and aprun of HPE's PALS. Unless they set PMI_SIZE, only MPI learns the size of the
+/// job.
+std::optional<Launcher> pals() {
+  const auto rank = number_in("PALS_RANKID");
+  const std::string job = text_in("PALS_APID");
+  const bool is_of_slurm = has_value("SLURM_STEP_NUM_TASKS") && (job.empty() || job.contains('.'));
+  if (!rank || is_of_slurm || is_under_prrte()) return std::nullopt;
+  return Launcher{.kind = pmix() ? Kind::pmix : Kind::mpich,
+                  .name = "PALS",
+                  .rank = *rank,
+                  .size = number_in("PMI_SIZE"),
+                  .local_rank = number_in("PALS_LOCAL_RANKID"),
+                  .local_size = number_in("PALS_LOCAL_SIZE"),
+                  .offers_mpi = can_reach_pmi(),
+                  .job = job.empty() ? "" : "PALS " + job};
+}
+
 /// Detects mpirun, srun and other launchers that do not set RANK and WORLD_SIZE.
 std::optional<Launcher> cluster_launcher() {
-  for (const auto find : {open_mpi, hydra, pmix, slurm, other_pmi}) {
+  for (const auto find : {open_mpi, hydra, flux, pals, pmix, slurm, other_pmi}) {
     if (std::optional<Launcher> launcher = find()) return launcher;
   }
   return std::nullopt;
@@ -300,6 +381,7 @@ Launcher launcher_or_script(const Launcher& launcher, Launcher script) {
 
 Launcher innermost_launcher() {
   if (const auto launcher = own_launcher()) return *launcher;
+  if (is_told_to_run_alone()) return {};
   if (const auto launcher = torchrun()) return *launcher;
   const std::optional<Launcher> launcher = cluster_launcher();
   const std::optional<Launcher> script = are_ranks_exported() ? std::nullopt : torch_variables();
@@ -309,9 +391,19 @@ Launcher innermost_launcher() {
 
 }  // namespace
 
+void report_formed_job() {
+  if (own_launcher()) kill(getppid(), formed_job_signal);
+}
+
+std::vector<std::string> possible_hosts_of_rank_0(const Launcher& launcher) {
+  const bool is_given = has_value("MASTER_ADDR") && !is_address_exported();
+  if (launcher.kind != Kind::slurm || launcher.is_single_host() || is_given) return {};
+  return nodes_of_step();
+}
+
 void require_usable_variables(const Launcher& launcher) {
   const bool has_set_them = sets_torch_variables(launcher);
-  if (!has_set_them && are_ranks_exported()) return;
+  if (!has_set_them && (are_ranks_exported() || is_told_to_run_alone())) return;
   if ((!has_set_them && launcher.may_have_peers()) || (!has_value("RANK") && !has_value("WORLD_SIZE")))
     return;
   std::vector<std::string> found;
@@ -340,6 +432,8 @@ void note_start_of_mpi() {
 
 MissingMpi why_no_mpi(const Launcher& launcher) {
   if (is_mpi_turned_off()) return {.reason = "TUTTI_MPI is off"};
+  if (launcher.kind != Kind::open_mpi && !has_value("PMI_FD"))
+    return {.reason = "it offers neither PMI nor PMIx, which MPI needs to start"};
   return {.reason =
               "an earlier program or the parent of this one has used MPI, which each rank can initialize "
               "only once; start each program with an mpirun of its own",
@@ -349,7 +443,8 @@ MissingMpi why_no_mpi(const Launcher& launcher) {
 void require_same_job(const Launcher& launcher, std::optional<Rank> mpi_size, std::string_view mpi_library) {
   // An MPI singleton is fine under a single-task launcher without PMI, such as an interactive Slurm shell.
   if (!launcher.offers_mpi && !launcher.may_have_peers()) return;
-  if (launcher.size ? launcher.size == mpi_size.value_or(1) : launcher.rank < mpi_size.value_or(0)) return;
+  const Rank at_least = std::max(launcher.rank + 1, launcher.local_size.value_or(1));
+  if (launcher.size ? launcher.size == mpi_size.value_or(1) : mpi_size >= at_least) return;
   fail<AgreedError>(
       "the launcher ({}) started {}, but MPI sees {}: the launcher belongs to another MPI library.\n"
       "  this program uses: {}\n"

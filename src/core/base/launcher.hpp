@@ -1,8 +1,10 @@
 #pragma once
 
+#include <csignal>
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "tutti/launcher.hpp"
 
@@ -11,6 +13,16 @@ namespace tutti::base {
 
 /// The variable by which `tutti --ranks` passes Launcher::job. Users do not set it.
 inline constexpr const char* launch_token_variable = "_TUTTI_LAUNCH_TOKEN";
+
+/// The signal by which a rank tells `tutti --ranks` that the job has formed. By default, it is ignored.
+inline constexpr int formed_job_signal = SIGURG;
+
+/// Sends that signal, if `tutti --ranks` has started this process.
+void report_formed_job();
+
+/// Returns the nodes on which rank 0 may run, the most likely one first, and in the same order on all ranks.
+/// Empty unless Launcher::master_host was taken from the nodes of a Slurm step.
+std::vector<std::string> possible_hosts_of_rank_0(const Launcher& launcher);
 
 /// Throws InvalidArgument if RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT are meant for a job, but are
 /// incomplete or contradict each other.

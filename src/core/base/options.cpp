@@ -17,11 +17,9 @@
 namespace tutti::base {
 namespace {
 
-/// Returns the variables of tutti that are not empty. Throws InvalidArgument for one that tutti does not
-/// read.
+/// Returns the variables of tutti that are not empty. Throws InvalidArgument for a misspelled one.
 OptionParser own_variables() {
-  for (const std::string& name : unknown_variables())
-    fail<InvalidArgument>("{}", unknown_variable_message(name));
+  if (const std::string message = misspelled_variable(); !message.empty()) throw InvalidArgument(message);
   std::map<std::string, std::string, std::less<>> given;
   for (const std::string& name : environment_with_prefix("TUTTI_")) {
     std::string value = environment(name.c_str()).value_or("");
@@ -164,7 +162,9 @@ CoreOptions CoreOptions::from_environment() {
   std::istringstream threads(environment("OMP_NUM_THREADS").value_or(""));
   if (int count = 0; threads >> count && count > 0) options.threads = static_cast<unsigned>(count);
   options.shared_memory = variables.flag("TUTTI_SHM", true);
-  variables.choice("TUTTI_MPI", {"on", "off"});  // find_launcher() reads it, but reports no errors
+  // find_launcher() reads these two, but reports no errors.
+  variables.choice("TUTTI_MPI", {"on", "off"});
+  variables.choice("TUTTI_ALONE", {"off", "on"});
   options.tcp = variables.flag("TUTTI_TCP", true);
   const auto flag_or_auto = [](const std::string& value) {
     return value == "auto" ? std::nullopt : std::optional(value == "on");

@@ -6,6 +6,16 @@
 #include <sstream>
 
 namespace tutti::base {
+namespace {
+
+std::vector<std::string> strings_in(const std::filesystem::path& path) {
+  std::ifstream file(path);
+  std::vector<std::string> all;
+  for (std::string text; std::getline(file, text, '\0');) all.push_back(text);
+  return all;
+}
+
+}  // namespace
 
 Process Process::with_id(pid_t id) {
   // The line is "ID (NAME) STATE PARENT GROUP SESSION TERMINAL FOREGROUND_GROUP …"; a name may contain ')'.
@@ -44,10 +54,21 @@ std::filesystem::path Process::target_of(const char* link) const {
 }
 
 std::vector<std::string> Process::arguments() const {
-  std::ifstream file(entry("cmdline"));
-  std::vector<std::string> all;
-  for (std::string argument; std::getline(file, argument, '\0');) all.push_back(argument);
-  return all;
+  return strings_in(entry("cmdline"));
+}
+
+std::vector<std::string> Process::environment() const {
+  return strings_in(entry("environ"));
+}
+
+bool Process::has_thread(std::string_view thread_name) const {
+  std::error_code error;
+  for (std::filesystem::directory_iterator thread(entry("task"), error), end; !error && thread != end;
+       thread.increment(error)) {
+    std::string line;
+    if (std::getline(std::ifstream(thread->path() / "comm"), line) && line == thread_name) return true;
+  }
+  return false;
 }
 
 bool Process::is_mpirun() const {

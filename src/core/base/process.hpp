@@ -4,6 +4,7 @@
 
 #include <filesystem>
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace tutti::base {
@@ -25,6 +26,10 @@ struct Process {
   std::filesystem::path target_of(const char* link) const;
   /// Returns its command line, beginning with the program.
   std::vector<std::string> arguments() const;
+  /// Returns the entries NAME=VALUE with which it was started.
+  std::vector<std::string> environment() const;
+  /// Whether one of its threads has this name.
+  bool has_thread(std::string_view thread_name) const;
 
   /// Whether it is the mpirun that the user has started.
   bool is_mpirun() const;

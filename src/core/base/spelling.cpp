@@ -1,13 +1,14 @@
 #include "base/spelling.hpp"
 
-#include <fmt/ranges.h>
+#include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
 #include <cctype>
 #include <numeric>
+#include <ranges>
 #include <vector>
 
-#include "base/error.hpp"
 #include "base/options.hpp"
 #include "base/variables.hpp"
 
@@ -15,17 +16,6 @@ namespace tutti::base {
 namespace {
 
 constexpr std::string_view prefix = "TUTTI_";
-
-/// Returns the names of tutti's own environment variables, without the prefix.
-std::vector<std::string_view> known_variables() {
-  std::vector<std::string_view> known;
-  for (const VariableGroup& group : variable_groups()) {
-    for (const VariableInfo& variable : group.variables) {
-      if (variable.name.starts_with(prefix)) known.push_back(variable.name.substr(prefix.size()));
-    }
-  }
-  return known;
-}
 
 /// The number of letters to insert, delete or replace to turn one word into the other (Levenshtein).
 std::size_t edits(std::string_view a, std::string_view b) {
@@ -41,6 +31,37 @@ std::size_t edits(std::string_view a, std::string_view b) {
     }
   }
   return row.back();
+}
+
+std::string in_capitals(std::string text) {
+  for (char& letter : text) letter = static_cast<char>(std::toupper(static_cast<unsigned char>(letter)));
+  return text;
+}
+
+/// Whether a name is a mistyped, shortened or lengthened form of a setting's name. Both lack the prefix.
+bool resembles(std::string_view name, std::string_view setting) {
+  // DATA, HOST and CUDA are common words, and not short for the settings that begin with them.
+  const bool is_shortened = setting.starts_with(name) &&
+                            (name.size() > 4 || (name.size() == 4 && !setting.substr(4).starts_with('_')));
+  const bool is_lengthened =
+      name.starts_with(setting) && std::ranges::count(name.substr(setting.size()), '_') <= 1;
+  return is_shortened || is_lengthened || std::ranges::is_permutation(name, setting) ||
+         edits(name, setting) <= std::max<std::size_t>(1, setting.size() / 4);
+}
+
+/// Whether somebody could have meant a value for a setting of this kind, even if the value is invalid.
+bool could_be(const std::string& value, ValueKind kind) {
+  if (value.empty() || value.contains("://")) return false;
+  constexpr std::array<std::string_view, 9> flags{"ON",   "OFF",   "AUTO", "0", "1",
+                                                  "TRUE", "FALSE", "YES",  "NO"};
+  switch (kind) {
+    case ValueKind::word: return !value.starts_with('/');
+    case ValueKind::flag: return std::ranges::contains(flags, in_capitals(value));
+    case ValueKind::number: return std::isdigit(static_cast<unsigned char>(value.front())) != 0;
+    case ValueKind::path: return true;
+    case ValueKind::of_script: return false;
+  }
+  return false;
 }
 
 }  // namespace
@@ -89,23 +110,22 @@ NamedText split(std::string_view text) {
   return parts;
 }
 
-std::vector<std::string> unknown_variables() {
-  std::vector<std::string> names = environment_with_prefix(prefix);
-  const std::vector<std::string_view> variables = known_variables();
-  std::erase_if(names, [&variables](const std::string& name) {
-    const std::string_view rest = std::string_view(name).substr(prefix.size());
-    return std::ranges::find(variables, rest) != variables.end() || rest.starts_with("TEST_");
-  });
-  return names;
-}
-
-std::string unknown_variable_message(std::string_view variable) {
-  const std::vector<std::string_view> variables = known_variables();
-  const std::string_view similar = nearest(variable.substr(prefix.size()), variables);
-  if (!similar.empty())
-    return fmt::format("unknown variable {}; did you mean {}{}?", variable, prefix, similar);
-  return fmt::format("unknown variable {}; tutti reads {}{}", variable, prefix,
-                     fmt::join(variables, fmt::format(", {}", prefix)));
+std::string misspelled_variable() {
+  auto settings = variable_groups() | std::views::transform(&VariableGroup::variables) | std::views::join;
+  for (const std::string& variable : environment_with_prefix(prefix)) {
+    if (std::ranges::contains(settings, variable, &VariableInfo::name)) continue;
+    const std::string name = in_capitals(variable.substr(prefix.size()));
+    const std::string value = environment(variable.c_str()).value_or("");
+    std::string_view best;
+    for (const VariableInfo& setting : settings) {
+      if (!setting.name.starts_with(prefix) || !could_be(value, setting.value)) continue;
+      const std::string_view candidate = setting.name.substr(prefix.size());
+      if (resembles(name, candidate) && (best.empty() || edits(name, candidate) < edits(name, best)))
+        best = candidate;
+    }
+    if (!best.empty()) return fmt::format("unknown variable {}; did you mean {}{}?", variable, prefix, best);
+  }
+  return "";
 }
 
 }  // namespace tutti::base

@@ -3,7 +3,6 @@
 #include <span>
 #include <string>
 #include <string_view>
-#include <vector>
 
 namespace tutti::base {
 
@@ -27,11 +26,9 @@ struct NamedText {
 /// Splits such a string. The second part is the value, unless it contains '='. The parts refer to `text`.
 NamedText split(std::string_view text);
 
-/// Returns the names of environment variables that start with TUTTI_ but that tutti does not read. Those for
-/// scripts and tests (TUTTI_BUILD, TUTTI_DEMO_RANKS, TUTTI_TEST_…) are left out.
-std::vector<std::string> unknown_variables();
-
-/// Returns a message that says what to use instead of an unknown variable.
-std::string unknown_variable_message(std::string_view variable);
+/// Returns a message about the first environment variable that looks like a misspelled setting of tutti, by
+/// both its name and its value. Empty if there is none. Other names that begin with TUTTI_ are no mistake:
+/// module files and container platforms derive them from the name of a package or a service.
+std::string misspelled_variable();
 
 }  // namespace tutti::base

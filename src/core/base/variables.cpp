@@ -17,11 +17,14 @@ constexpr auto collective_variables = std::to_array<VariableInfo>({
     {"TUTTI_SITE", "no sites",
      "The name of this node's site, which is a group of nodes behind a shared uplink. Set the variable on "
      "all ranks or on none."},
-    {"TUTTI_SHM", "on", "With off, the ranks of a node do not communicate through shared memory."},
+    {"TUTTI_SHM", "on", "With off, the ranks of a node do not communicate through shared memory.",
+     ValueKind::flag},
     {"TUTTI_SHM_LIMIT", "the available memory",
-     "The size of the largest block of shared memory that tutti may allocate, such as 4G."},
+     "The size of the largest block of shared memory that tutti may allocate, such as 4G.",
+     ValueKind::number},
     {"TUTTI_TUNING_FILE", "the profile in the cache directory, if there is one",
-     "The path of a tuning profile that 'tutti tune' has written. With off, no profile is used."},
+     "The path of a tuning profile that 'tutti tune' has written. With off, no profile is used.",
+     ValueKind::path},
     {"TUTTI_TUNE", "selected automatically",
      "Overrides internal sizes, as in segment=256K:in-flight=4. 'segment' is the size of the pieces in which "
      "a large buffer is sent, and 'in-flight' is the number of pieces that travel at a time. 'message' "
@@ -41,41 +44,49 @@ constexpr auto network_variables = std::to_array<VariableInfo>({
     {"GLOO_SOCKET_IFNAME", "not set",
      "Selects the interface of a job without MPI, if TUTTI_INTERFACE is not set."},
     {"TUTTI_PORTS", "any free ports",
-     "The range of TCP ports on which the ranks listen, such as 29501-29600."},
+     "The range of TCP ports on which the ranks listen, such as 29501-29600.", ValueKind::number},
     {"TUTTI_ADDRESS", "the address of the interface",
      "The host name or IP address at which other nodes reach this node. Set it behind NAT, or in a container "
      "with published ports."},
     {"TUTTI_CONNECTIONS", "about 8 per node; 16 per pair of ranks on a high-latency link",
-     "The number of parallel TCP connections between two ranks, from 1 to 64."},
+     "The number of parallel TCP connections between two ranks, from 1 to 64.", ValueKind::number},
     {"TUTTI_TCP", "on",
      "With on, a job under MPI may send data between nodes over tutti's own TCP connections, unless MPI is "
-     "faster. With off, the job sends that data through MPI."},
+     "faster. With off, the job sends that data through MPI.",
+     ValueKind::flag},
     {"TUTTI_MPI", "on",
      "With off, a job that mpirun or srun has started does not use MPI, and connects by TCP. Under mpirun on "
-     "several nodes, you must then set MASTER_ADDR."},
+     "several nodes, you must then set MASTER_ADDR.",
+     ValueKind::flag},
     {"TUTTI_SECRET_FILE", "~/.config/tutti/secret, unless the launcher or a private store admits the ranks",
      "The path of a file with a secret. Only processes that have the same secret can join the job, and their "
-     "connections use TLS. With off, the job has no secret, and may admit anybody who can reach it."},
+     "connections use TLS. With off, the job has no secret, and may admit anybody who can reach it.",
+     ValueKind::path},
     {"TUTTI_ENCRYPT", "on with TUTTI_SECRET_FILE; with the default secret, on if a node has a public address",
      "With off, the secret only authenticates the ranks, and the data is sent unencrypted. With on, the data "
-     "is encrypted under every launcher, with the default secret unless TUTTI_SECRET_FILE names another."},
+     "is encrypted under every launcher, with the default secret unless TUTTI_SECRET_FILE names another.",
+     ValueKind::flag},
 });
 
 constexpr auto timeout_variables = std::to_array<VariableInfo>({
     {"TUTTI_TIMEOUT", "no limit; 300 in elastic runs, and while a job without MPI starts",
      "The number of seconds after which a waiting collective fails. For the exchanges of a training run, "
-     "only time without any progress counts."},
+     "only time without any progress counts.",
+     ValueKind::number},
     {"TUTTI_HOST_TIMEOUT", "120; 20 in elastic runs",
-     "The number of seconds for which a node may be unreachable before it counts as failed, from 1 to 800."},
+     "The number of seconds for which a node may be unreachable before it counts as failed, from 1 to 800.",
+     ValueKind::number},
 });
 
 constexpr auto gpu_variables = std::to_array<VariableInfo>({
     {"TUTTI_NCCL", "auto",
      "With auto, tutti does not use NCCL between nodes whose latency is above 1 ms. With on, the latency "
-     "does not matter, and NCCL gets more time to start. With off, tutti never uses NCCL."},
+     "does not matter, and NCCL gets more time to start. With off, tutti never uses NCCL.",
+     ValueKind::flag},
     {"TUTTI_CUDA_AWARE", "off",
      "With on, tutti gives GPU memory to MPI, which can deadlock beside NCCL. With auto, it does so if the "
-     "library claims to be CUDA-aware."},
+     "library claims to be CUDA-aware.",
+     ValueKind::flag},
 });
 
 constexpr auto diagnostic_variables = std::to_array<VariableInfo>({
@@ -83,15 +94,18 @@ constexpr auto diagnostic_variables = std::to_array<VariableInfo>({
      "The amount of logging: error, warning or info. With info, rank 0 also prints the transport, the "
      "measured link and each newly selected algorithm."},
     {"TUTTI_TRACE", "off",
-     "The path of a file to which tutti writes a timeline of all ranks, for 'tutti report' or Perfetto."},
+     "The path of a file to which tutti writes a timeline of all ranks, for 'tutti report' or Perfetto.",
+     ValueKind::path},
     {"TUTTI_EMULATE_LINK", "no emulation",
      "Slows communication down as if each rank were a node behind the given link. The value is a bandwidth "
-     "and an optional one-way latency, such as 100mbit,1ms."},
+     "and an optional one-way latency, such as 100mbit,1ms.",
+     ValueKind::number},
 });
 
 constexpr auto file_variables = std::to_array<VariableInfo>({
     {"TUTTI_DATA_DIR", "the directories of Debian's packages",
-     "The directory in which 'tutti train' looks for the subdirectories fashion-mnist and fortunes."},
+     "The directory in which 'tutti train' looks for the subdirectories fashion-mnist and fortunes.",
+     ValueKind::path},
     {"XDG_CONFIG_HOME", "~/.config",
      "The parent of the directory with the default secret, $XDG_CONFIG_HOME/tutti/secret."},
     {"XDG_CACHE_HOME", "~/.cache",
@@ -104,6 +118,10 @@ constexpr auto launcher_variables = std::to_array<VariableInfo>({
     {"WORLD_SIZE", "set by torchrun", "The number of processes in the job."},
     {"MASTER_ADDR", "set by torchrun", "The host name or IP address of the node of rank 0."},
     {"MASTER_PORT", "set by torchrun", "The TCP port on that node at which the ranks meet."},
+    {"TUTTI_ALONE", "off",
+     "With on, a program ignores the variables of its launcher, and runs as a job of its own. Set it for a "
+     "program that one rank starts.",
+     ValueKind::flag},
 });
 
 constexpr auto etcd_variables = std::to_array<VariableInfo>({
@@ -119,8 +137,9 @@ constexpr auto etcd_variables = std::to_array<VariableInfo>({
 
 constexpr auto script_variables = std::to_array<VariableInfo>({
     {"TUTTI_BUILD", "build",
-     "The build directory that scripts/run-mpi, the Slurm job scripts and the benchmark scripts use."},
-    {"TUTTI_DEMO_RANKS", "4", "The number of ranks on which scripts/demo trains."},
+     "The build directory that scripts/run-mpi, the Slurm job scripts and the benchmark scripts use.",
+     ValueKind::of_script},
+    {"TUTTI_DEMO_RANKS", "4", "The number of ranks on which scripts/demo trains.", ValueKind::of_script},
     {"MPIRUN", "the mpirun that CMake has found", "The launcher that scripts/run-mpi calls."},
     {"SRUN", "--mpi=pmix", "The options that scripts/train.sbatch passes to srun."},
     {"RESTARTS", "3", "How many times scripts/train.sbatch restarts the training after a failure."},

@@ -9,6 +9,7 @@
 
 #include "base/error.hpp"
 #include "base/host.hpp"
+#include "base/inherited_rank.hpp"
 #include "base/launcher.hpp"
 #include "base/log.hpp"
 #include "base/median.hpp"
@@ -206,7 +207,10 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   const Launcher launcher = find_launcher();
   base::require_usable_variables(launcher);
   base::MissingMpi missing;
-  if (launcher.offers_mpi) {
+  const base::InheritedRank inherited = base::find_inherited_rank(launcher);
+  if (launcher.offers_mpi && inherited.is_in_use) {
+    missing = {.reason = "only one process of each rank can use MPI", .is_unexpected = true};
+  } else if (launcher.offers_mpi) {
     const std::string modules = load_mpi_module();
     if (modules.empty()) return start_mpi(options);
     missing.reason =
@@ -217,13 +221,13 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
   }
   if (!can_meet_without_mpi(launcher))
     base::fail<base::AgreedError>(
-        "{} has started this process as rank {} of a job, but {}{}", launcher.name, launcher.rank,
-        missing.reason,
+        "{} has started this process as rank {} of a job, but {}{}{}", launcher.name, launcher.rank,
+        missing.reason, inherited.advice,
         launcher.size
             ? "\nTo use TCP instead, set MASTER_ADDR to the node of rank 0 and MASTER_PORT to a free port"
             : "");
   const Seconds timeout = options.arrival_timeout > Seconds(0) ? options.arrival_timeout : options.timeout;
-  std::unique_ptr<Job> job = start_tcp_job(launcher, timeout, options.on_wait);
+  std::unique_ptr<Job> job = start_tcp_job(launcher, inherited, timeout, options.on_wait);
   // Within a host, ranks use shared memory anyway.
   if (missing.is_unexpected && job->rank() == 0 && !job->has_one_node())
     job->make_log()(base::Level::warning, "messages between nodes use TCP: {} has started this job, but {}",

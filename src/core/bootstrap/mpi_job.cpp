@@ -15,6 +15,7 @@
 #include "base/error.hpp"
 #include "base/exit.hpp"
 #include "base/host.hpp"
+#include "base/inherited_rank.hpp"
 #include "base/log.hpp"
 #include "base/options.hpp"
 #include "base/settings.hpp"
@@ -90,7 +91,10 @@ int initialize(const StartOptions& options) {
   const Launcher launcher = find_launcher();
   accept_any_pmix_launcher(launcher.kind);
   const base::Log log(base::Level::warning, fmt::format("rank {}, {}", launcher.rank, base::host_name()));
-  const auto watch = [&log, warning_time = start_warning_time(launcher.rank),
+  const base::InheritedRank inherited = base::find_inherited_rank(launcher);
+  const auto watch = [&log, &inherited,
+                      warning_time =
+                          inherited.is_from_program ? Seconds(10) : start_warning_time(launcher.rank),
                       timeout = options.arrival_timeout](const std::future<void>& has_returned) {
     const auto is_late = [&](Seconds time) {
       return has_returned.wait_for(time) == std::future_status::timeout;
@@ -100,7 +104,7 @@ int initialize(const StartOptions& options) {
         "it starts tutti";
     const bool warns = warning_time && (timeout == Seconds(0) || timeout > *warning_time);
     if (warns && is_late(*warning_time))
-      log(base::Level::warning, "has waited {:g} s {}", warning_time->count(), awaited);
+      log(base::Level::warning, "has waited {:g} s {}{}", warning_time->count(), awaited, inherited.advice);
     if (timeout == Seconds(0) || !is_late(warns ? timeout - *warning_time : timeout)) return;
     log(base::Level::error, "timed out after {:g} s {}", timeout.count(), awaited);
     base::flush_and_exit(1);

@@ -81,7 +81,8 @@ LoadedModule find_module() {
     load_first(has_launched);
   } else {
     // Slurm can start either library. Open MPI usually speaks PMIx, and MPICH the older PMI.
-    const auto usual = base::environment("PMI_SIZE") ? Launcher::Kind::mpich : Launcher::Kind::open_mpi;
+    const bool has_pmi = base::environment("PMI_SIZE") || base::environment("PALS_APID");
+    const auto usual = has_pmi ? Launcher::Kind::mpich : Launcher::Kind::open_mpi;
     const auto is_usual = [&](const MpiFamily& family) { return family.launcher == usual; };
     load_first(is_usual);
     load_first(std::not_fn(is_usual));

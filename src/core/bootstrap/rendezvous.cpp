@@ -67,11 +67,12 @@ class RendezvousDeadline {
             base::Level level = base::Level::warning) {
     const Seconds waited = poller.now() - start_;
     if (has_passed(poller))
-      base::fail<TimeoutError>("rank {} of {} on {} timed out after {:g} s waiting for {}", participant_.rank,
-                               participant_.size, base::host_name(), participant_.timeout.count(), awaited());
+      base::fail<TimeoutError>("rank {} of {} on {} timed out after {:g} s waiting for {}{}",
+                               participant_.rank, participant_.size, base::host_name(),
+                               participant_.timeout.count(), awaited(), participant_.advice);
     if (waited >= next_warning_) {
-      participant_.log(level, "has waited {:.0f} s (the timeout is {:g} s) for {}", waited.count(),
-                       participant_.timeout.count(), awaited());
+      participant_.log(level, "has waited {:.0f} s (the timeout is {:g} s) for {}{}", waited.count(),
+                       participant_.timeout.count(), awaited(), participant_.advice);
       next_warning_ = 4 * waited;
     }
     if (participant_.check) {
@@ -317,6 +318,7 @@ struct Invitation {
   std::vector<net::Address> addresses;
   std::string token;
   bool has_guessed_ports = false;  ///< if so, other programs and jobs may listen at some of the addresses
+  std::vector<net::Address> unlikely_addresses = {};
 };
 
 /// The other ranks' side of the rendezvous.
@@ -356,6 +358,8 @@ class RendezvousClient {
   /// Time between two lookups while nothing shows that the invitation is stale.
   static constexpr Seconds slow_lookup_interval{2};
   static constexpr Seconds answer_limit_at_guessed_port{3};
+  /// Time after which a rank also tries the unlikely addresses. Until then, rank 0 is probably just late.
+  static constexpr Seconds search_delay{2};
 
   /// Reads the invitation. This goes on while a rank is connected, because the process at the other end may
   /// be a rank 0 of an earlier attempt that is frozen or cut off.
@@ -369,6 +373,12 @@ class RendezvousClient {
                     net::Hello{.from = participant_.rank, .size = participant_.size});
       has_guessed_ports_ = found->has_guessed_ports;
       if (has_guessed_ports_) dial_->limit_answers(answer_limit_at_guessed_port);
+      if (!found->unlikely_addresses.empty()) {
+        search_.emplace(found->unlikely_addresses, credentials_,
+                        net::Hello{.from = participant_.rank, .size = participant_.size});
+        search_->limit_answers(answer_limit_at_guessed_port);
+        search_begins_ = poller_.now() + search_delay;
+      }
     }
     // A store serves all ranks, so it is asked less often as the wait goes on.
     lookup_interval_ = std::min(lookup_interval_ * 1.25, Seconds(1));
@@ -378,6 +388,7 @@ class RendezvousClient {
   void forget_invitation() {
     invitation_token_.clear();
     dial_.reset();
+    search_.reset();
     stream_.reset();
     // The address book may have been lost with the connection. The others must not wait at this address then.
     listener_ = {};
@@ -387,17 +398,28 @@ class RendezvousClient {
     next_lookup_ = poller_.now() + lookup_interval_;
   }
 
+  void advance(net::Dial& dial) {
+    stream_ = dial.advance(poller_);
+    if (dial.failure() != net::Dial::Failure::credentials) return;
+    // If only one end has a secret, the listener at a guessed port may be another job.
+    base::require(has_guessed_ports_ && !dial.has_met_own_job(), "rank {} on {} cannot join rank 0 at {}",
+                  participant_.rank, base::host_name(), dial.problem());
+    other_secret_ = dial.problem();
+  }
+
   void advance_dial() {
-    stream_ = dial_->advance(poller_);
-    if (dial_->failure() == net::Dial::Failure::credentials) {
-      // If only one end has a secret, the listener at a guessed port may be another job.
-      base::require(has_guessed_ports_ && !dial_->has_met_own_job(), "rank {} on {} cannot join rank 0 at {}",
-                    participant_.rank, base::host_name(), dial_->problem());
-      other_secret_ = dial_->problem();
+    // Two names may lead to the same host, where a second greeting would replace the first.
+    if (!search_ || !search_->has_greeted()) advance(*dial_);
+    if (search_ && !stream_ && !dial_->has_greeted()) {
+      if (poller_.now() >= search_begins_)
+        advance(*search_);
+      else
+        poller_.wake_at(search_begins_);
     }
     if (dial_->failures() > 0) next_lookup_ = std::min(next_lookup_, poller_.now() + lookup_interval_);
     if (!stream_) return;
     dial_.reset();
+    search_.reset();
     stream_->socket().keep_alive(rendezvous_keep_alive, rendezvous_keep_alive);
     next_lookup_ = poller_.now() + slow_lookup_interval;
     last_heard_ = poller_.now();
@@ -480,6 +502,8 @@ class RendezvousClient {
   Seconds next_lookup_{0};
   Seconds lookup_interval_{0.002};
   std::optional<net::Dial> dial_;
+  std::optional<net::Dial> search_;  ///< calls the unlikely addresses
+  Seconds search_begins_{0};
   std::unique_ptr<net::Stream> stream_;  ///< the connection to rank 0
   net::Contact self_;
   net::Socket listener_;  ///< this rank's port in the group, until `relay_` takes it
@@ -575,7 +599,10 @@ net::AddressBook rendezvous_through_store(const Participant& participant, const 
 net::AddressBook rendezvous_at(const Participant& participant, const MeetingPoint& point) {
   if (participant.size == 1) return alone();
   Invitation invitation{{}, token_of(point.job), point.ports.size() > 1};
-  for (const std::uint16_t port : point.ports) invitation.addresses.push_back({point.host, port});
+  for (const std::uint16_t port : point.ports) {
+    invitation.addresses.push_back({point.host, port});
+    for (const std::string& host : point.other_hosts) invitation.unlikely_addresses.push_back({host, port});
+  }
   const char* const advice =
       invitation.has_guessed_ports
           ? "check that it was started there, and the firewall; MASTER_ADDR names its node, and TUTTI_PORTS "

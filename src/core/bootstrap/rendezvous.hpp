@@ -49,6 +49,7 @@ struct Participant {
   std::function<void()> check = {};
   /// Lets the program's MPI requests advance while the rendezvous waits, and returns whether it can have any.
   std::function<bool()> advance_mpi = {};
+  std::string advice = {};  ///< appended to the messages about a long wait
 };
 
 /// How often a wait for other processes calls MPI. A long message takes many round trips, and each needs a
@@ -76,6 +77,8 @@ struct MeetingPoint {
     random,        ///< others can still wait at the ports, so the job ID serves as the secret
     private_port,  ///< the ID is random, and the launcher holds the port, so the token is enough
   } secrecy = Secrecy::guessable;
+  /// Where else rank 0 may be. The ranks also try these hosts once they have failed at `host`.
+  std::vector<std::string> other_hosts = {};
 };
 
 /// Meets the others at the host of rank 0. Collective. Throws as rendezvous_through_store().

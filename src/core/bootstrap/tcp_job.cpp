@@ -15,6 +15,7 @@
 #include "base/error.hpp"
 #include "base/exit.hpp"
 #include "base/host.hpp"
+#include "base/launcher.hpp"
 #include "base/settings.hpp"
 #include "base/wait.hpp"
 #include "bootstrap/measured_networks.hpp"
@@ -28,6 +29,8 @@ namespace tutti::bootstrap {
 namespace {
 
 constexpr Seconds default_setup_timeout{300};
+/// Ranks that are connected start their children at about the same time, if all of them do.
+constexpr Seconds default_timeout_of_child{30};
 
 std::shared_ptr<transport::TcpConnections> connect_group(net::AddressBook book,
                                                          const Participant& participant) {
@@ -170,6 +173,22 @@ MeetingPoint::Secrecy secrecy_of(const Launcher& launcher) {
   return is_random ? MeetingPoint::Secrecy::random : MeetingPoint::Secrecy::guessable;
 }
 
+/// Returns the nodes besides Launcher::master_host at which the ranks look for rank 0. Throws InvalidArgument
+/// on rank 0 if they will not find it.
+std::vector<std::string> other_hosts_of_rank_0(const Launcher& launcher) {
+  constexpr std::size_t max_hosts = 16;  // every rank calls each of them while rank 0 is late
+  std::vector<std::string> hosts = base::possible_hosts_of_rank_0(launcher);
+  if (hosts.empty()) return hosts;
+  hosts.resize(std::min(hosts.size(), max_hosts));
+  const bool is_listed = std::erase(hosts, launcher.master_host) > 0;
+  base::require(
+      is_listed || launcher.rank != 0,
+      "Slurm has placed rank 0 on {0}, but does not tell that to the other ranks, which try only {1} "
+      "nodes; set MASTER_ADDR={0}, or give srun the option --mpi=pmix",
+      launcher.master_host, max_hosts);
+  return hosts;
+}
+
 }  // namespace
 
 std::unique_ptr<Job> join_job(const Rendezvous& rendezvous, const JoinOptions& options, const base::Log& log,
@@ -193,12 +212,14 @@ bool can_meet_without_mpi(const Launcher& launcher) {
          (!launcher.job.empty() || launcher.master_port != 0);
 }
 
-std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit,
-                                   const std::function<void()>& on_wait) {
+std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, const base::InheritedRank& inherited,
+                                   Seconds start_limit, const std::function<void()>& on_wait) {
   const Rank rank = launcher.rank;
   const Rank size = launcher.size.value_or(1);
   const base::Log log(base::Level::warning, fmt::format("rank {} of {}, {}", rank, size, base::host_name()));
+  if (inherited.is_in_use && start_limit <= Seconds(0)) start_limit = default_timeout_of_child;
   Participant participant = make_participant(rank, size, start_limit, log);
+  participant.advice = inherited.advice;
   participant.is_single_host = launcher.is_single_host();
   participant.check = on_wait;
   if (size == 1 || !launcher.serves_store) {
@@ -207,7 +228,7 @@ std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit
                                   ? fmt::format("{} at {}", launcher.job, launcher.master_port)
                                   : launcher.job;
     const MeetingPoint point{launcher.master_host, meeting_ports(launcher, participant.options), group,
-                             secrecy_of(launcher)};
+                             secrecy_of(launcher), other_hosts_of_rank_0(launcher)};
     return std::make_unique<TcpJob>(rendezvous_at(participant, point), participant);
   }
   StoreClient store({launcher.master_host, launcher.master_port}, participant.timeout, log);

@@ -3,6 +3,7 @@
 #include <functional>
 #include <memory>
 
+#include "base/inherited_rank.hpp"
 #include "base/log.hpp"
 #include "bootstrap/job.hpp"
 #include "bootstrap/rendezvous.hpp"
@@ -27,7 +28,7 @@ bool can_meet_without_mpi(const Launcher& launcher);
 ///
 /// Throws TimeoutError if a process has not joined after `start_limit`, or after five minutes if that is 0.
 /// `on_wait` is as in JoinOptions.
-std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, Seconds start_limit,
-                                   const std::function<void()>& on_wait);
+std::unique_ptr<Job> start_tcp_job(const Launcher& launcher, const base::InheritedRank& inherited,
+                                   Seconds start_limit, const std::function<void()>& on_wait);
 
 }  // namespace tutti::bootstrap

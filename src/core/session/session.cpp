@@ -15,6 +15,7 @@
 #include "base/error.hpp"
 #include "base/exit.hpp"
 #include "base/fork.hpp"
+#include "base/launcher.hpp"
 #include "base/options.hpp"
 #include "bootstrap/job.hpp"
 #include "bootstrap/tcp_job.hpp"
@@ -135,6 +136,7 @@ class Session::Impl {
         world_(std::make_unique<Communicator>(make_world(*job_, world_options(*job_, options)))) {
     const collectives::CommunicatorState& state = collectives::state_of(*world_);
     runtimes_.add(state.shared_runtime());
+    base::report_formed_job();
     guard_calls(true);
     if (job_->uses_mpi()) shared_progress_.emplace(*job_, state.runtime().progress, options.shares_mpi);
     job_->on_finalize([this] {

@@ -7,6 +7,8 @@
 #include <exception>
 #include <utility>
 
+#include "base/inherited_rank.hpp"
+
 namespace tutti::transport {
 namespace {
 
@@ -89,6 +91,7 @@ void Connector::run() {
   sigset_t all{};
   sigfillset(&all);
   pthread_sigmask(SIG_BLOCK, &all, nullptr);
+  pthread_setname_np(pthread_self(), base::connected_thread_name);
   for (net::Poller poller;; poller.wait()) {
     const std::scoped_lock lock(mutex_);
     if (is_stopping_) return;

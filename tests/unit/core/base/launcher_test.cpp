@@ -10,7 +10,9 @@
 #include <set>
 #include <sstream>
 #include <string>
+#include <vector>
 
+#include "base/host_list.hpp"
 #include "base/options.hpp"
 #include "support/catch.hpp"
 
@@ -52,15 +54,23 @@ const std::string of_mpirun = of_prterun +
                               "OMPI_COMM_WORLD_RANK=3 OMPI_COMM_WORLD_SIZE=4 OMPI_COMM_WORLD_LOCAL_RANK=1 "
                               "OMPI_COMM_WORLD_LOCAL_SIZE=2 ";
 const std::string of_hydra = " PMI_RANK=5 PMI_SIZE=6 MPI_LOCALRANKID=2 MPI_LOCALNRANKS=3 ";
+// According to the sources of Slurm 26.05 and Flux.
+const std::string of_cray_plugin =
+    of_slurm_pmi + " PMI_JOBID=7 PALS_APID=7.2 PALS_RANKID=9 PALS_LOCAL_RANKID=1 ";
+const std::string of_flux =
+    " FLUX_JOB_ID=f2Ab3 FLUX_JOB_SIZE=8 FLUX_JOB_NNODES=2 FLUX_TASK_RANK=5 FLUX_TASK_LOCAL_ID=1 ";
+const std::string of_pals = " PALS_APID=5be1-4f PALS_RANKID=5 PALS_LOCAL_RANKID=1 PALS_LOCAL_SIZE=4 ";
 const std::string of_script = " RANK=6 WORLD_SIZE=8 MASTER_ADDR=node1 MASTER_PORT=29500 ";
 const std::string of_torchrun = of_script + "LOCAL_RANK=2 LOCAL_WORLD_SIZE=4 TORCHELASTIC_RUN_ID=a1 ";
 
 }  // namespace
 
 TEST_CASE("each launcher is recognized, also inside any kind of step of Slurm") {
-  const std::string outer =
-      GENERATE(as<std::string>(), "", of_batch, of_srun, of_srun + of_slurm_pmix, of_srun + of_slurm_pmi);
+  const std::string outer = GENERATE(as<std::string>(), "", of_batch, of_srun, of_srun + of_slurm_pmix,
+                                     of_srun + of_slurm_pmi, of_srun + of_cray_plugin);
   CAPTURE(outer);
+  CHECK(summary_of(outer + of_flux + "PMI_RANK=5 PMI_SIZE=8") == "Flux: 5 of 8, locally 1 of -1, MPI");
+  CHECK(summary_of(outer + of_pals + "PMI_RANK=5 PMI_SIZE=8") == "PALS: 5 of 8, locally 1 of 4, MPI");
   CHECK(summary_of(outer + of_mpirun) == "Open MPI: 3 of 4, locally 1 of 2, MPI");
   CHECK(summary_of(outer + of_hydra) == "MPICH or Intel MPI (PMI): 5 of 6, locally 2 of 3, MPI");
   CHECK(summary_of(outer + of_prterun) == "a launcher with PMIx: 3 of -1, locally -1 of -1, MPI");
@@ -85,6 +95,36 @@ TEST_CASE("Slurm offers MPI only with a plug-in, and a batch script is a single 
   CHECK(summary_of(of_mpirun + of_torchrun) == "torchrun: 6 of 8, locally 2 of 4");
   CHECK(summary_of("PMI_PORT=node1:4711 PMI_ID=2") ==
         "MPICH or Intel MPI (PMI): 2 of -1, locally -1 of -1, MPI");
+}
+
+TEST_CASE("Cray's plug-in offers MPI to its own step only") {
+  const std::string with_mpi = "Slurm with PMI: 9 of 11, locally 1 of 3, MPI";
+  CHECK(summary_of(of_srun + of_cray_plugin) == with_mpi);
+  CHECK(summary_of(of_srun + "PALS_APID=7.2 PALS_RANKID=9") == with_mpi);
+  CHECK(summary_of(of_srun + of_slurm_pmi + "PMI_JOBID=7 SLURM_MPI_TYPE=cray_shasta") == with_mpi);
+  CHECK(summary_of(of_srun + of_cray_plugin + "SLURM_STEP_ID=12") ==
+        "Slurm without PMI: 9 of 11, locally 1 of 3");
+}
+
+TEST_CASE("a task of Flux or PALS knows that it has peers, whichever interface they offer to MPI") {
+  CHECK(summary_of(of_flux) == "Flux: 5 of 8, locally 1 of -1");
+  CHECK(summary_of(of_flux + "FLUX_JOB_NNODES=1") == "Flux: 5 of 8, locally 1 of 8");
+  CHECK(summary_of(of_flux + "PALS_APID=77 PALS_RANKID=5") == "Flux: 5 of 8, locally 1 of -1, MPI");
+  CHECK(summary_of(of_flux + "PMIX_RANK=5 PMIX_NAMESPACE=f2Ab3") == "Flux: 5 of 8, locally 1 of -1, MPI");
+  CHECK(summary_of(of_pals) == "PALS: 5 of -1, locally 1 of 4, MPI");
+  CHECK(summary_of(of_pals + "PMIX_RANK=5 PMIX_NAMESPACE=5be1-4f") == "PALS: 5 of -1, locally 1 of 4, MPI");
+  CHECK_THROWS_WITH(base::require_same_job(launcher_with(of_pals + "PALS_RANKID=0"), 1, "MPICH 4.0.2"),
+                    ContainsSubstring("(PALS)"));
+  for (const std::string& outer : {of_flux, of_pals}) {
+    for (const std::string& inner : {of_mpirun, of_hydra, of_prterun, of_torchrun})
+      CHECK(summary_of(outer + inner) == summary_of(inner));
+  }
+}
+
+TEST_CASE("a program can be told to run alone under every launcher") {
+  for (const std::string& job : {of_srun, of_mpirun, of_hydra, of_prterun, of_torchrun, of_flux, of_pals})
+    CHECK(summary_of(job + "TUTTI_ALONE=on") == "none: 0 of 1, locally -1 of -1");
+  CHECK(launcher_with(of_script + "TUTTI_ALONE=on _TUTTI_LAUNCH_TOKEN=a").size == 8);
 }
 
 TEST_CASE("variables that a job has inherited are not taken for its own") {
@@ -123,13 +163,40 @@ TEST_CASE("the host of rank 0 is the first of Slurm's list") {
       "127.0.0.1");
 }
 
+TEST_CASE("a list of hosts is expanded") {
+  using Hosts = std::vector<std::string>;
+  CHECK(base::hosts_in("").empty());
+  CHECK(base::hosts_in("gpu[08-10,12],cpu1") == Hosts{"gpu08", "gpu09", "gpu10", "gpu12", "cpu1"});
+  CHECK(base::hosts_in("r[1-2]n[9-10].ib") == Hosts{"r1n9.ib", "r1n10.ib", "r2n9.ib", "r2n10.ib"});
+}
+
+TEST_CASE("in a heterogeneous job, rank 0 is in the first component that the step uses") {
+  const std::string spelling = GENERATE("HET", "PACK");
+  const std::string job =
+      of_srun + fmt::format(
+                    "SLURM_JOB_NODELIST_{0}_GROUP_0=gpu[1-2] SLURM_JOB_NODELIST_{0}_GROUP_1=fat1 "
+                    "SLURM_JOB_NODELIST_{0}_GROUP_2=cpu[1-2] SLURM_STEP_NODELIST=",
+                    spelling);
+  CHECK(launcher_with(job + "cpu[1-2],fat1,gpu[1-2]").master_host == "gpu1");
+  CHECK(launcher_with(job + "cpu1,gpu2").master_host == "gpu2");
+  CHECK(launcher_with(job + "cpu[1-2],fat1").master_host == "fat1");
+}
+
+TEST_CASE("a task of Slurm knows the ranks of its own node, however they were placed") {
+  CHECK(launcher_with(of_srun + "SLURM_GTIDS=2,9").local_size == 2);
+  CHECK(launcher_with(of_srun + "SLURM_GTIDS=0,9 SLURMD_NODENAME=gpu12").master_host == "gpu12");
+  CHECK(launcher_with(of_srun + "SLURM_GTIDS=2,9 SLURMD_NODENAME=gpu07").master_host == "gpu08");
+  CHECK(launcher_with(of_srun + "SLURM_GTIDS=2,9 SLURMD_NODENAME=gpu12").master_host == "gpu07");
+}
+
 TEST_CASE("jobs have different identities, and all ranks of a job the same") {
   std::set<std::string> jobs{""};
   for (const std::string& job :
        {of_srun, of_srun + "SLURM_JOB_ID=8", of_srun + "SLURM_STEP_ID=3", of_srun + "SLURM_RESTART_COUNT=1",
         of_srun + "SLURM_CLUSTER_NAME=other", of_mpirun,
         of_mpirun + "OMPI_MCA_orte_precondition_transports=e7ca", of_prterun + "PMIX_NAMESPACE=other",
-        of_torchrun, of_torchrun + "TORCHELASTIC_RUN_ID=b2"}) {
+        of_torchrun, of_torchrun + "TORCHELASTIC_RUN_ID=b2", of_flux, of_flux + "FLUX_JOB_ID=f3",
+        of_flux + "FLUX_JOB_ID_PATH=/f1/f2Ab3", of_pals, of_pals + "PALS_APID=6c"}) {
     CAPTURE(job);
     CHECK(jobs.insert(launcher_with(job).job).second);
     CHECK(launcher_with(job + " SLURM_PROCID=0 SLURM_NODEID=0 OMPI_COMM_WORLD_RANK=0 RANK=0").job ==

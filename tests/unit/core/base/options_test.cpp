@@ -42,7 +42,7 @@ TEST_CASE("core options are read from the environment, and errors name the varia
     const Variable variable(name, value);
     CHECK_THROWS_WITH(CoreOptions::from_environment(),
                       ContainsSubstring(std::string(name) + "='" + value + "'"));
-    CHECK(unknown_variables().empty());
+    CHECK(misspelled_variable().empty());
   };
   rejects("TUTTI_ORDER", "random");
   for (const char* value :
@@ -51,6 +51,7 @@ TEST_CASE("core options are read from the environment, and errors name the varia
   rejects("TUTTI_SHM", "yes");
   rejects("TUTTI_TCP", "yes");
   rejects("TUTTI_MPI", "no");
+  rejects("TUTTI_ALONE", "yes");
   rejects("TUTTI_CUDA_AWARE", "yes");
   rejects("TUTTI_NCCL", "no");
   rejects("TUTTI_SHM_LIMIT", "much");

@@ -42,20 +42,61 @@ TEST_CASE("a text is split into name, value and options") {
   CHECK(parts("") == Parts{"", "", ""});
 }
 
-TEST_CASE("unknown variables that begin with TUTTI_ are reported, with a suggestion") {
-  const auto error_for = [](const char* name) {
-    REQUIRE(setenv(name, "1", 1) == 0);
+TEST_CASE("a misspelled setting is reported, but not a variable of other software") {
+  const auto error_for = [](const std::string& assignment) {
+    const std::string name = "TUTTI_" + assignment.substr(0, assignment.find('='));
+    REQUIRE(setenv(name.c_str(), assignment.substr(assignment.find('=') + 1).c_str(), 1) == 0);
     std::string text;
     try {
       CoreOptions::from_environment();
     } catch (const InvalidArgument& error) {
       text = error.what();
     }
-    REQUIRE(unsetenv(name) == 0);
+    REQUIRE(unsetenv(name.c_str()) == 0);
     return text;
   };
-  CHECK_THAT(error_for("TUTTI_TIMEOUTS"), ContainsSubstring("did you mean TUTTI_TIMEOUT?"));
-  CHECK_THAT(error_for("TUTTI_SOMETHING"), ContainsSubstring("tutti reads TUTTI_ORDER, "));
-  for (const char* allowed : {"TUTTI_TEST_LIMIT", "TUTTI_BUILD", "TUTTI_TIMEOUT"})
+  for (const auto& [assignment, meant] :
+       std::initializer_list<std::pair<std::string, std::string>>{{"TIMEOUTS=60", "TIMEOUT"},
+                                                                  {"TIMEUOT=60s", "TIMEOUT"},
+                                                                  {"timeout=60", "TIMEOUT"},
+                                                                  {"TIMEOUT_SECONDS=60", "TIMEOUT"},
+                                                                  {"PORT=29500", "PORTS"},
+                                                                  {"SMH=off", "SHM"},
+                                                                  {"ALGO=ring", "ALGORITHM"},
+                                                                  {"ENCRYPTION=true", "ENCRYPT"},
+                                                                  {"SECRET=/etc/secret", "SECRET_FILE"},
+                                                                  {"LOGLEVEL=info", "LOG_LEVEL"},
+                                                                  {"INTERFACES=10.1.0.0/16", "INTERFACE"},
+                                                                  {"TRACE_FILE=/tmp/trace", "TRACE"}})
+    CHECK_THAT(error_for(assignment), ContainsSubstring("did you mean TUTTI_" + meant + "?"));
+  // Module files, builds, and the links to services that Kubernetes and Docker make.
+  for (const char* allowed : {"ROOT=/opt/tutti",
+                              "DIR=/opt/tutti",
+                              "BIN=/opt/bin",
+                              "LIB=/opt/lib",
+                              "INC=/opt/include",
+                              "HOME=/opt",
+                              "VERSION=0.5",
+                              "DATA=/share",
+                              "MPI_DIR=/opt/mpi",
+                              "MPICC=mpicc",
+                              "NCCL_VERSION=2.22",
+                              "CUDA=ON",
+                              "TAG=v1",
+                              "SHA=1f2e",
+                              "BUILD_NUMBER=7",
+                              "HOST=10.0.0.1",
+                              "PORT=tcp://10.0.0.1:80",
+                              "SERVICE_HOST=10.0.0.1",
+                              "SERVICE_PORT=80",
+                              "PORT_80_TCP_PORT=80",
+                              "SITE_SERVICE_HOST=10.0.0.1",
+                              "=1",
+                              "TIMEOUTS=",
+                              "TEST_LIMIT=1",
+                              "BUILD=1",
+                              "TIMEOUT=1"}) {
+    CAPTURE(allowed);
     CHECK(error_for(allowed).empty());
+  }
 }

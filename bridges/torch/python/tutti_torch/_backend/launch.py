@@ -61,7 +61,24 @@ _server: distributed.TCPStore | None = None  # on rank 0, keeps the store alive 
 _roll_call: _Rendezvous | None = None  # of a group that may be the launcher's job
 
 
-def _export(launcher: engine.Launcher, size: int, local_rank: int | None, local_size: int | None) -> None:
+def _node_number(launcher: engine.Launcher) -> int | None:
+    """Returns the number of this node, unless the launcher tells neither that nor how many nodes it uses."""
+    if launcher.local_size == launcher.size:
+        return 0
+    if launcher.kind == _Kind.slurm or launcher.name == "PALS":
+        number = os.environ.get("PALS_NODEID" if launcher.name == "PALS" else "SLURM_NODEID", "")
+        return int(number) if number.isdecimal() else None
+    nodes = os.environ.get("FLUX_JOB_NNODES" if launcher.name == "Flux" else "OMPI_MCA_orte_num_nodes", "")
+    if not nodes.isdecimal() or not launcher.size or launcher.size % int(nodes):
+        return None
+    per_node = launcher.size // int(nodes)
+    node, local_rank = divmod(launcher.rank, per_node)
+    return node if local_rank == launcher.local_rank and launcher.local_size in (None, per_node) else None
+
+
+def _export(
+    launcher: engine.Launcher, size: int, local_rank: int | None, local_size: int | None, node: int | None
+) -> None:
     """Sets torchrun's variables for scripts and frameworks, unless a script has started its own group."""
     if os.environ.get("WORLD_SIZE", "1") == "1":
         for name in _RANK_VARIABLES:
@@ -71,9 +88,8 @@ def _export(launcher: engine.Launcher, size: int, local_rank: int | None, local_
         "WORLD_SIZE": size,
         "LOCAL_RANK": local_rank,
         "LOCAL_WORLD_SIZE": local_size,
+        "GROUP_RANK": node,
     }
-    if local_size and launcher.rank % local_size == local_rank:  # each node has a block of ranks
-        values["GROUP_RANK"] = launcher.rank // local_size
     for name, value in values.items():
         if value is not None:
             os.environ.setdefault(name, str(value))
@@ -122,7 +138,8 @@ def _start_session(
     network, nodes, library = engine.start_session(torch.get_num_threads(), seconds)
     os.environ[_SESSION_VARIABLE] = str(os.getpid())
     own_node = nodes[launcher.rank]
-    _export(launcher, len(nodes), nodes[: launcher.rank].count(own_node), nodes.count(own_node))
+    node = list(dict.fromkeys(nodes)).index(own_node)
+    _export(launcher, len(nodes), nodes[: launcher.rank].count(own_node), nodes.count(own_node), node)
     return network, library != "none"
 
 
@@ -301,7 +318,7 @@ def read_launcher() -> None:
         # init_process_group.
         _size_of_job(launcher)
     elif launcher.kind in _WITHOUT_STORE and not may_be_shell:
-        _export(launcher, launcher.size, launcher.local_rank, launcher.local_size)
+        _export(launcher, launcher.size, launcher.local_rank, launcher.local_size, _node_number(launcher))
     try:
         handlers = _torch_private.rendezvous_handlers()
     except _torch_private.MissingPrivateName as error:
