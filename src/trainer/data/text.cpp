@@ -13,6 +13,7 @@
 #include <memory>
 #include <new>
 #include <ranges>
+#include <unordered_set>
 #include <utility>
 
 #include "base/error.hpp"
@@ -74,30 +75,67 @@ bool is_ascii(std::string_view text) {
   return static_cast<unsigned char>(all) < 0x80;
 }
 
+/// Returns the next stretch of characters outside of ASCII, from `position` on; empty if there is none.
+std::string_view next_stretch(std::string_view text, std::size_t position) {
+  constexpr std::size_t block = 32;
+  while (position + block <= text.size() && is_ascii({&text[position], block})) position += block;
+  const auto is_plain = [](char c) { return static_cast<unsigned char>(c) < 0x80; };
+  const auto* const begin = std::find_if_not(text.begin() + position, text.end(), is_plain);
+  return {begin, std::find_if(begin, text.end(), is_plain)};
+}
+
+/// Calls `each` for every such stretch, with its position.
+template <class Each>
+void for_each_stretch(std::string_view text, const Each& each) {
+  for (std::string_view stretch = next_stretch(text, 0); !stretch.empty();) {
+    const auto position = static_cast<std::size_t>(stretch.data() - text.data());
+    each(stretch, position);
+    stretch = next_stretch(text, position + stretch.size());
+  }
+}
+
+/// Checks a text several times as fast as iconv, which would also copy it.
+bool is_utf8(std::string_view text) {
+  bool valid = true;
+  for_each_stretch(text, [&](std::string_view stretch, std::size_t) {
+    for (utf8proc_int32_t code = 0; valid && !stretch.empty();) {
+      const auto length = utf8proc_iterate(reinterpret_cast<const utf8proc_uint8_t*>(stretch.data()),
+                                           std::ssize(stretch), &code);
+      valid = length > 0;
+      if (valid) stretch.remove_prefix(static_cast<std::size_t>(length));
+    }
+  });
+  return valid;
+}
+
 /// Applies utf8proc to each stretch of characters outside of ASCII, together with the character before it,
 /// to which an accent may belong. That is many times as fast as applying it to a whole table.
 std::string map_outside_ascii(std::string text, int options, utf8proc_custom_func change = nullptr) {
-  if (is_ascii(text)) return text;
-  const auto is_plain = [](char c) { return static_cast<unsigned char>(c) < 0x80; };
+  constexpr std::size_t max_remembered = 10'000;
+  std::unordered_set<std::string_view> unchanged;  // labels and categories repeat
   std::string out;
-  out.reserve(text.size());
-  const char* const last = text.data() + text.size();
-  for (const char* done = text.data(); done != last;) {
-    const char* begin = std::find_if_not(done, last, is_plain);
-    const char* const end = std::find_if(begin, last, is_plain);
-    if (begin != done) --begin;
-    out.append(done, begin);
+  std::size_t done = 0;  // the bytes of `text` that `out` stands for
+  for_each_stretch(text, [&](std::string_view stretch, std::size_t position) {
+    const std::size_t begin = position == 0 ? 0 : position - 1;
+    const std::string_view part(&text[begin], position + stretch.size() - begin);
+    if (unchanged.contains(part)) return;
     utf8proc_uint8_t* result = nullptr;
     const utf8proc_ssize_t length =
-        utf8proc_map_custom(reinterpret_cast<const utf8proc_uint8_t*>(begin), end - begin, &result,
+        utf8proc_map_custom(reinterpret_cast<const utf8proc_uint8_t*>(part.data()), std::ssize(part), &result,
                             static_cast<utf8proc_option_t>(options), change, nullptr);
     const std::unique_ptr<utf8proc_uint8_t, void (*)(void*)> owner(result, std::free);
     if (length == UTF8PROC_ERROR_NOMEM) throw std::bad_alloc();
-    // The value of an option need not be valid UTF-8.
-    out += length < 0 ? std::string_view(begin, end)
-                      : std::string_view(reinterpret_cast<char*>(result), static_cast<std::size_t>(length));
-    done = end;
-  }
+    if (length < 0) return;  // the value of an option need not be valid UTF-8
+    const std::string_view mapped(reinterpret_cast<char*>(result), static_cast<std::size_t>(length));
+    if (mapped != part) {
+      out.append(text, done, begin - done).append(mapped);
+      done = begin + part.size();
+    } else if (unchanged.size() < max_remembered) {
+      unchanged.insert(part);
+    }
+  });
+  if (done == 0) return text;
+  out.append(text, done);
   return out;
 }
 
@@ -108,7 +146,7 @@ std::string decode(std::string bytes, const std::string& what, std::string_view 
   std::size_t valid = 0;
   for (const auto name : std::views::split(encodings, ',')) {
     encoding = std::string_view(name);
-    if (lower_case(encoding) == "utf-8" && is_ascii(bytes) && !bytes.contains('\0')) return bytes;
+    if (lower_case(encoding) == "utf-8" && is_utf8(bytes) && !bytes.contains('\0')) return bytes;
     valid = convert(bytes, encoding, text);
     if (valid == bytes.size() && !text.contains('\0')) return text;
   }
