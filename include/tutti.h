@@ -157,6 +157,10 @@ typedef struct {
 /// Creates a group. Collective over its processes. Needs no tutti_init().
 tutti_result_t tutti_join(const tutti_rendezvous_t* rendezvous, tutti_comm_t* comm);
 
+/// Like tutti_comm_from_mpi() of tutti_mpi.h, for the Fortran handle of an MPI communicator. It serves
+/// languages that cannot include that header: in Python, pass `comm.py2f()` of mpi4py.
+tutti_result_t tutti_comm_from_mpi_handle(int32_t handle, tutti_comm_t* comm);
+
 // ---- Communicators
 
 /// This process's rank, from 0.
@@ -182,8 +186,8 @@ tutti_result_t tutti_comm_wait_all(tutti_comm_t comm);
 tutti_result_t tutti_comm_abort(tutti_comm_t comm, const char* reason);
 /// Like MPI_Comm_split, but `color` must not be negative. Collective. Free `part` with tutti_comm_free().
 tutti_result_t tutti_comm_split(tutti_comm_t comm, int32_t color, int32_t key, tutti_comm_t* part);
-/// Frees a result of tutti_comm_split() or tutti_join(), along with its reducers and synchronizers, after
-/// waiting for its operations. Communicators that were split from it stay valid.
+/// Frees a result of tutti_comm_split(), tutti_comm_from_mpi() or tutti_join(), along with its reducers and
+/// synchronizers, after waiting for its operations. Communicators that were split from it stay valid.
 tutti_result_t tutti_comm_free(tutti_comm_t* comm);
 
 /// Allocates zeroed symmetric memory, which the other ranks of the node can access directly, so that
@@ -198,6 +202,9 @@ tutti_result_t tutti_free(void* memory);
 // All ranks make the same calls in the same order. Counts are in elements, and p is the number of ranks.
 // Buffers are all in host memory or all on this rank's GPU. They do not overlap, except for a call in place.
 // Functions with the prefix `i` are nonblocking; do not touch their buffers before tutti_wait().
+//
+// MPI_IN_PLACE may replace `in`, or `out` of the root of a scatter, and means what it means in MPI. With that
+// constant, a reduce-scatter or an all-to-all needs host memory.
 
 /// Optional settings of a collective; see tutti::CallOptions.
 typedef struct {

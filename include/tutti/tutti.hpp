@@ -23,6 +23,7 @@
 #include "tutti/join.hpp"
 #include "tutti/launcher.hpp"
 #include "tutti/membership.hpp"
+#include "tutti/mpi.hpp"
 #include "tutti/network.hpp"
 #include "tutti/option_parser.hpp"
 #include "tutti/reducer.hpp"

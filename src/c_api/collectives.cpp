@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "c_api/handles.hpp"
+#include "collectives/communicator/mpi_in_place.hpp"
 
 namespace tutti::c_api {
 namespace {
@@ -287,6 +288,7 @@ tutti_result_t tutti_alltoallv(const void* in, const size_t* in_counts, void* ou
                                tutti_dtype_t type, tutti_comm_t comm, const tutti_call_t* options) {
   return guard(__func__, [&] {
     const Call call(comm, type, options);
+    if (collectives::is_mpi_in_place(in)) in_counts = out_counts;
     call.group().alltoallv(call.blocks(in, in_counts), call.per_rank(in_counts), call.blocks(out, out_counts),
                            call.per_rank(out_counts), call.options());
   });
@@ -297,6 +299,7 @@ tutti_result_t tutti_ialltoallv(const void* in, const size_t* in_counts, void* o
                                 tutti_work_t* work) {
   return start(__func__, work, [&] {
     const Call call(comm, type, options);
+    if (collectives::is_mpi_in_place(in)) in_counts = out_counts;
     return call.group().alltoallv_async(call.blocks(in, in_counts), call.per_rank(in_counts),
                                         call.blocks(out, out_counts), call.per_rank(out_counts),
                                         call.options());

@@ -42,8 +42,8 @@ using namespace tutti::c_api;
 tutti_result_t tutti_init(const tutti_config_t* config, tutti_comm_t* world) {
   return guard(__func__, world, [&] {
     base::require(current_session == nullptr,
-                  "tutti is already initialized; use tutti_comm_split for further communicators, or call "
-                  "tutti_finalize first");
+                  "tutti is already initialized; use tutti_comm_split or tutti_comm_from_mpi for further "
+                  "communicators, or call tutti_finalize first");
     const tutti_config_t given = read_struct(config, "config");
     SessionOptions options{.emulate_link = or_empty(given.emulate_link),
                            .use_tuning_profile = given.ignore_tuning_profile == 0};
@@ -82,6 +82,12 @@ tutti_result_t tutti_join(const tutti_rendezvous_t* rendezvous, tutti_comm_t* co
       options.on_wait = [given] { check_callback(given.on_wait(given.user), "on_wait"); };
     auto group = std::make_shared<Communicator>(join({given.rank, given.ranks, put, get}, options));
     return add_handle<tutti_comm_t>(CommObject{std::move(group)});
+  });
+}
+
+tutti_result_t tutti_comm_from_mpi_handle(int32_t handle, tutti_comm_t* comm) {
+  return guard(__func__, comm, [&] {
+    return add_handle<tutti_comm_t>(CommObject{std::make_shared<Communicator>(from_mpi(handle))});
   });
 }
 

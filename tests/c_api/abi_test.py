@@ -14,6 +14,7 @@ RECORD = Path(__file__).with_name("abi.txt").read_text().splitlines()
 RENAMED = {
     "Session": "init",
     "world": "init",
+    "from_mpi": "comm_from_mpi_handle",
     "allocate": "alloc",
     "receive": "recv",
     "receive_async": "irecv",

@@ -5,30 +5,16 @@ The test with dlib is a long one, and prints the table of docs/results.md.
 
 import gzip
 import re
-import shutil
 import statistics
 import time
 from pathlib import Path
 
 import pytest
-from programs import BUILD, ROOT, SCRIPTS, Background, run
+from mpi_programs import compile_with
+from programs import BUILD, SCRIPTS, Background, run
 from waiting import wait_until
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
-
-
-def compile_with(library, name):
-    if not (shutil.which(f"mpicc.{library}") and (BUILD / f"libtutti-mpi-{library}.so").exists()):
-        pytest.skip(f"{library} is not installed")
-    run(
-        f"mpicc.{library}",
-        *"-std=c99 -Wall -Wextra -pedantic".split(),
-        *("-Werror", f"-I{ROOT}/include"),
-        ROOT / f"tests/c_api/{name}.c",
-        f"-L{BUILD}",
-        f"-Wl,-rpath,{BUILD}",
-        *("-ltutti_c", "-o", name),
-    )
 
 
 @pytest.mark.parametrize(

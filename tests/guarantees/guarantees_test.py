@@ -38,6 +38,8 @@ VARIANTS = (
     "shm-many-staged",
     "hierarchical-long",
     "hierarchical-messages",
+    "from-mpi-shm",
+    "from-mpi-short",
     "gpu-messages",
     "gpu-sites",
 )
@@ -76,6 +78,7 @@ WITHOUT_ROW = {
         "Reducer::ready Reducer::pack Reducer::unpack Reducer::add_rows Reducer::rows"
     ),
     "they start and end a job, as tests/unit/core/session and tests/unit/core/mpi check": "Session join",
+    "it creates the communicator of two paths": "from_mpi",
     "they replace communicators, whose calls have rows, as tests/unit/sync/membership checks": (
         "open_store Store::Store Store::propose Store::find Store::find_all Store::host Store::name"
     )

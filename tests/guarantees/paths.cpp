@@ -10,6 +10,7 @@
 #include "gpu/fakes/fake_nccl.hpp"
 #include "support/shapes.hpp"
 #include "transport/shared_memory.hpp"
+#include "tutti/mpi.hpp"
 
 namespace tutti::guarantees {
 
@@ -67,6 +68,14 @@ std::span<const Path> paths() {
        .with_c_api = true},
       {.name = "openmpi-long", .backend = "p2p", .launcher = "openmpi", .variable = no_shm},
       {.name = "openmpi-collectives", .backend = "mpi", .launcher = "openmpi", .algorithm = "mpi"},
+      {.name = "from-mpi-shm", .backend = "shm", .launcher = "openmpi", .is_from_mpi = true},
+      {.name = "from-mpi-short",
+       .backend = "p2p",
+       .count = short_count,
+       .launcher = "openmpi",
+       .variable = no_shm,
+       .is_from_mpi = true,
+       .with_c_api = true},
       // MPICH polls without yielding, so it gets no more ranks than a small machine has cores.
       {.name = "mpich-long", .backend = "p2p", .ranks = 2, .launcher = "mpich", .variable = no_shm},
       {.name = "gpu-nccl", .backend = "nccl", .count = 1001, .gpu = Path::Gpu::nccl, .with_c_api = true},
@@ -91,7 +100,9 @@ std::span<const Path> paths() {
   return all;
 }
 
-Job::Job(const Path& path) : path_(path) {
+Job::Job(const Path& path) : path_(path), session_({.shares_mpi = path.is_from_mpi}) {
+  constexpr int world_of_open_mpi = 0;  // its Fortran handle
+  if (path.is_from_mpi) world_ = from_mpi(world_of_open_mpi);
   if (!path.shape.empty() || path.ranks_per_cache > 0 || path.gpu != Path::Gpu::none) rebuild_world();
   collectives::CommunicatorState& state = collectives::state_of(world());
   collectives::Call call{.count = path.count, .type = DType::i32, .on_device = device_ != nullptr};

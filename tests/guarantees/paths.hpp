@@ -29,6 +29,7 @@ struct Path {
   std::size_t count = long_count;
   std::string_view launcher = "tcp";  ///< "tcp" for the variables of torchrun, "openmpi" or "mpich"
   std::string_view variable = {};     ///< a setting of the environment, as NAME=VALUE
+  bool is_from_mpi = false;           ///< whether from_mpi() creates the communicator; needs Open MPI
   bool symmetric = false;
   std::string_view shape = {};  ///< see Shape; empty: the real distribution, so one node
   Rank ranks_per_cache = 0;     ///< 0: the real caches
@@ -63,7 +64,7 @@ class Job {
   Session session_;
   std::shared_ptr<fakes::FakeDevice> device_;
   std::unique_ptr<conformance::BufferMemory> gpu_memories_[2];
-  std::optional<Communicator> world_;  ///< replaces that of the session if nodes or GPUs are simulated
+  std::optional<Communicator> world_;  ///< replaces that of the session, on some paths
 };
 
 }  // namespace tutti::guarantees

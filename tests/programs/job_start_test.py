@@ -221,9 +221,10 @@ def test_a_job_over_ucx_receives_all_its_messages(ranks, command):
 
 
 @pytest.mark.mpi
-def test_a_low_thread_level_gets_one_warning():
+def test_a_low_thread_level_gets_one_warning_if_calls_could_overlap():
+    assert_lines(run(*mpirun(2), FAULTS, "own_messages"), never=["thread level"])
     assert_lines(
-        run(*mpirun(2), FAULTS, "own_messages"),
+        run(*mpirun(2), FAULTS, "work_beside_a_group"),
         once=["thread level funneled.* cannot overlap.*MPI_THREAD_MULTIPLE"],
     )
     assert_lines(run(*mpirun(2), FAULTS, "uneven"), never=["thread level"])

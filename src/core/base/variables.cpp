@@ -89,6 +89,13 @@ constexpr auto gpu_variables = std::to_array<VariableInfo>({
      ValueKind::flag},
 });
 
+constexpr auto preload_variables = std::to_array<VariableInfo>({
+    {"TUTTI_PRELOAD", "on", "With off, the library for unchanged MPI programs passes all calls to MPI."},
+    {"TUTTI_PRELOAD_REPORT", "off",
+     "With on, rank 0 prints in MPI_Finalize how many of its calls that library has taken over, and why it "
+     "has passed the others to MPI."},
+});
+
 constexpr auto diagnostic_variables = std::to_array<VariableInfo>({
     {"TUTTI_LOG_LEVEL", "warning",
      "The amount of logging: error, warning or info. With info, rank 0 also prints the transport, the "
@@ -151,6 +158,7 @@ constexpr auto all_variable_groups = std::to_array<VariableGroup>({
     {"Network", network_variables},
     {"Timeouts", timeout_variables},
     {"GPUs", gpu_variables},
+    {"Unchanged MPI programs", preload_variables},
     {"Diagnostics", diagnostic_variables},
     {"Files", file_variables},
     {"Launcher", launcher_variables},

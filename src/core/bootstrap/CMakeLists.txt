@@ -1,7 +1,7 @@
 tutti_layer(bootstrap SOURCES book_relay.cpp job.cpp mpi_module.cpp network.cpp rendezvous.cpp store.cpp tcp_job.cpp LIBRARIES ${CMAKE_DL_LIBS})
 
 # Everything that includes mpi.h is compiled once for each MPI library, as a module that start_mpi() loads.
-set(mpi_transport control_channel.cpp message_channel.cpp mpi_call.cpp mpi_collectives.cpp mpi_transport.cpp)
+set(mpi_transport channel_closing.cpp control_channel.cpp message_channel.cpp mpi_call.cpp mpi_collectives.cpp mpi_transport.cpp)
 list(TRANSFORM mpi_transport PREPEND ${PROJECT_SOURCE_DIR}/src/core/transport/mpi/)
 # They do without the precompiled header, which does not fit if an MPI library adds options such as -pthread.
 foreach(flavour IN LISTS TUTTI_MPI_FLAVOURS)

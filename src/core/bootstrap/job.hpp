@@ -7,6 +7,7 @@
 #include <span>
 #include <string>
 #include <utility>
+#include <variant>
 #include <vector>
 
 #include "base/clock.hpp"
@@ -203,13 +204,13 @@ class Job : private base::NonCopyable {
   /// that.
   virtual void abort(int status) const = 0;
 
+  /// Says in a sentence which rank was lost first, and how. Empty if none is.
+  virtual std::string first_loss() const = 0;
+
  protected:
   /// Measures messages from each of the first four `ranks` to the next one. They are on different nodes, and
   /// the first is the lowest. Collective over all ranks of the job.
   virtual NetworkCost measure_between(transport::Transport& world, std::vector<Rank> ranks) const;
-
-  /// Says in a sentence which rank was lost first, and how. Empty if none is.
-  virtual std::string first_loss() const = 0;
 
   bool initialized_here_ = false;
   bool is_singleton_ = false;
@@ -229,6 +230,9 @@ class Job : private base::NonCopyable {
   std::shared_ptr<transport::ProcessWatch> watch_;  ///< see watch()
 };
 
+/// An MPI communicator: its Fortran handle, or the MPI_Comm of Open MPI.
+using MpiHandle = std::variant<int, void*>;
+
 /// How a job starts; see SessionOptions.
 struct StartOptions {
   int* argc = nullptr;  ///< for MPI_Init_thread; both may be null
@@ -237,8 +241,10 @@ struct StartOptions {
   Seconds timeout{0};
   /// Limits the wait in MPI_Init, and replaces `timeout` in a rendezvous, unless it is 0.
   Seconds arrival_timeout{0};
-  std::function<void()> on_wait = {};  ///< as in JoinOptions; only a rendezvous calls it
-  std::optional<int> mpi_communicator = {};
+  std::function<void()> on_wait = {};  ///< as in JoinOptions; a session calls it only in a rendezvous
+  std::optional<MpiHandle> mpi_communicator = {};
+  /// False for from_mpi(). A process can have any number of such jobs, and they change none of its settings.
+  bool is_session = true;
   bool asks_for_threads = false;  ///< whether to initialize MPI with MPI_THREAD_MULTIPLE
 };
 
@@ -259,8 +265,8 @@ std::string load_mpi_module();
 /// Starts the use of MPI, and initializes it unless the program has. Collective.
 ///
 /// Throws AgreedError if no module can be loaded, or if the launcher started another number of processes than
-/// MPI reports. Throws InvalidArgument if MPI was already finalized, if the process already has a Job over
-/// MPI, or if this thread may not call MPI.
+/// MPI reports. Throws InvalidArgument if MPI was already finalized, if the process already has a session
+/// over MPI, or if this thread may not call MPI.
 ///
 /// All ranks first meet in a barrier. If they have not met after the timeout, it throws TimeoutError with
 /// advice about the network. Without a timeout, a program that has initialized MPI only gets a warning after

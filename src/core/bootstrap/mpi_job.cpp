@@ -11,6 +11,7 @@
 #include <optional>
 #include <thread>
 #include <utility>
+#include <variant>
 
 #include "base/error.hpp"
 #include "base/exit.hpp"
@@ -23,6 +24,7 @@
 #include "bootstrap/job.hpp"
 #include "net/addresses.hpp"
 #include "net/handshake.hpp"
+#include "transport/mpi/channel_closing.hpp"
 #include "transport/mpi/control_channel.hpp"
 #include "transport/mpi/message_channel.hpp"
 #include "transport/mpi/mpi_call.hpp"
@@ -63,8 +65,12 @@ std::string library_version() {
   return version;
 }
 
-MPI_Comm intracommunicator(int fortran_handle) {
-  MPI_Comm comm = MPI_Comm_f2c(fortran_handle);
+MPI_Comm intracommunicator(const MpiHandle& handle) {
+  const int* const number = std::get_if<int>(&handle);
+  MPI_Comm comm = number != nullptr ? MPI_Comm_f2c(*number) : MPI_COMM_NULL;
+#ifdef OPEN_MPI
+  if (number == nullptr) comm = static_cast<MPI_Comm>(std::get<void*>(handle));
+#endif
   base::require(comm != MPI_COMM_NULL && comm != MPI_Comm{},
                 "the MPI communicator is null or was freed; only its ranks may start tutti on it");
   int is_inter = 0;
@@ -119,30 +125,6 @@ int initialize(const StartOptions& options) {
   return provided;
 }
 
-/// Receives all outstanding messages of a session, including unexpected ones such as the notice that a
-/// communicator was destroyed. MPI requires that before MPI_Finalize, and UCX warns about each unmatched
-/// message. Collective.
-void drain(const transport::SessionLinks& links) {
-  const std::vector<std::int64_t> controls = links.control->sent_counts();
-  const std::vector<std::int64_t> messages = links.messages->sent_counts();
-  std::vector<std::int64_t> sent;
-  for (std::size_t rank = 0; rank < controls.size(); ++rank)
-    sent.insert(sent.end(), {controls[rank], messages[rank]});
-  std::array<std::int64_t, 2> expected{};
-  MPI_Request request = MPI_REQUEST_NULL;
-  transport::mpi_check(MPI_Ireduce_scatter_block(sent.data(), expected.data(), 2, MPI_INT64_T, MPI_SUM,
-                                                 links.control->world(), &request),
-                       "MPI_Ireduce_scatter_block");
-  base::Backoff backoff({.yields = 100});
-  for (int has_counts = 0;; backoff.wait_once()) {
-    transport::mpi_check(MPI_Test(&request, &has_counts, MPI_STATUS_IGNORE), "MPI_Test");
-    // A slower rank may need this one to receive before it can end its own session.
-    const bool has_controls = links.control->drain(has_counts != 0 ? expected[0] : 0);
-    const bool has_messages = links.messages->drain(has_counts != 0 ? expected[1] : 0);
-    if (has_counts != 0 && has_controls && has_messages) return;
-  }
-}
-
 /// Lets MPI advance all requests of the process, by testing a generalized request that is not complete.
 ///
 /// MPI_Iprobe is not enough: it returns without progress if it finds a message, and in MPICH on every
@@ -170,49 +152,12 @@ int wait_unless(std::span<MPI_Request> requests, const std::function<bool()>& st
   }
 }
 
-/// What is left to do for a session when MPI is finalized, by tutti or by the program. That is the only
-/// moment at which all ranks meet again, since a session may end without a collective call.
-struct Finalization {
-  transport::SessionLinks links;
-  std::function<void()> end_session;  ///< empty once the session has ended
-  bool has_lost_rank = false;
-  bool has_several_nodes = false;
-
-  /// MPI_Finalize first deletes the attributes of MPI_COMM_SELF, the newest one first (MPI 3.1, 8.7.1).
-  void schedule() {
-    int key = MPI_KEYVAL_INVALID;
-    transport::mpi_check(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, run, &key, nullptr),
-                         "MPI_Comm_create_keyval");
-    transport::mpi_check(MPI_Comm_set_attr(MPI_COMM_SELF, key, this), "MPI_Comm_set_attr");
-    MPI_Comm_free_keyval(&key);
-  }
-
-  static int run(MPI_Comm /*comm*/, int /*key*/, void* value, void* /*extra*/) {
-    auto* const self = static_cast<Finalization*>(value);
-    try {
-      if (const auto end_session = std::exchange(self->end_session, {})) end_session();
-      // MPI may still access the buffers of messages for a lost rank, so the channels are not freed then.
-      if (self->has_lost_rank) return MPI_SUCCESS;
-      drain(self->links);
-#ifdef MPICH
-      // Before version 4.2, MPICH with UCX over TCP often hangs in MPI_Finalize if one rank begins to
-      // disconnect while another is still in its last call (https://github.com/pmodels/mpich/pull/6596).
-      // This module also runs with other versions than the one that it was compiled for, so it always pauses.
-      if (self->has_several_nodes) std::this_thread::sleep_for(std::chrono::milliseconds(100));
-#endif
-      delete self;
-    } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): MPI_Finalize has the last word
-    }
-    return MPI_SUCCESS;
-  }
-};
-
 /// Implements Job with calls to MPI.
 class MpiJob final : public Job {
  public:
   explicit MpiJob(const StartOptions& options) : shares_mpi_(options.asks_for_threads) {
     base::require(!transport::is_finalized(),
-                  "cannot create a tutti::Session: "
+                  "cannot start tutti: "
                   "MPI was already finalized, and a process can initialize it only once");
     int flag = 0;
     MPI_Initialized(&flag);
@@ -234,22 +179,28 @@ class MpiJob final : public Job {
     MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_APPNUM, static_cast<void*>(&application), &flag);
     is_singleton_ =
         size_ == 1 && (flag == 0 || *application < 0 || base::environment("OMPI_MCA_ess") == "singleton");
-    claim();
-    ignore_broken_pipes();
-    if (size_ > 1) meet(options.timeout);
-    // The program may free its communicator. MPI_Comm_dup has no timeout, so the ranks have met first.
-    if (world_ != MPI_COMM_WORLD) transport::mpi_check(MPI_Comm_dup(world_, &world_), "MPI_Comm_dup");
+    require_allowed_thread();
+    if (options.is_session) {
+      claim();
+      ignore_broken_pipes();
+    }
+    transport::close_unused_channels();
+    if (size_ > 1) meet(options);
+    // The program may free its communicator. MPI_Comm_split has no timeout, so the ranks have met first.
+    // Unlike MPI_Comm_dup, it calls none of the program's functions that copy attributes.
+    if (options.mpi_communicator)
+      transport::mpi_check(MPI_Comm_split(world_, 0, rank_, &world_), "MPI_Comm_split");
     MPI_Comm node = MPI_COMM_NULL;
     transport::mpi_check(MPI_Comm_split_type(world_, MPI_COMM_TYPE_SHARED, 0, MPI_INFO_NULL, &node),
                          "MPI_Comm_split_type");
     Rank first = rank_;
     transport::mpi_check(MPI_Bcast(&first, 1, MPI_INT, 0, node), "MPI_Bcast");
     node_leaders_.resize(static_cast<std::size_t>(size_));
-    transport::mpi_check(MPI_Allgather(&first, 1, MPI_INT, node_leaders_.data(), 1, MPI_INT, world_),
+    transport::mpi_check(PMPI_Allgather(&first, 1, MPI_INT, node_leaders_.data(), 1, MPI_INT, world_),
                          "MPI_Allgather");
     base::ProcessorMask mask = base::usable_processor_mask();
     transport::mpi_check(
-        MPI_Allreduce(MPI_IN_PLACE, mask.data(), static_cast<int>(mask.size()), MPI_UINT64_T, MPI_BOR, node),
+        PMPI_Allreduce(MPI_IN_PLACE, mask.data(), static_cast<int>(mask.size()), MPI_UINT64_T, MPI_BOR, node),
         "MPI_Allreduce");
     processors_here_ = base::count_of(mask);
     MPI_Comm_free(&node);
@@ -257,14 +208,14 @@ class MpiJob final : public Job {
     host_names_ = allgather(base::host_name());
     links_ = {std::make_shared<transport::ControlChannel>(world_),
               std::make_shared<transport::MessageChannel>(world_), nullptr};
-    if (allreduce_min_value(static_cast<int>(level_)) == static_cast<int>(ThreadLevel::multiple))
+    if (options.is_session &&
+        allreduce_min_value(static_cast<int>(level_)) == static_cast<int>(ThreadLevel::multiple))
       prepare_groups();
-    // Last, since a constructor that throws leaves nobody to reset `end_session`.
-    finalization_ = new Finalization{links_, [this] {
-                                       if (on_finalize_) on_finalize_();
-                                       release_finalization();
-                                     }};
-    finalization_->schedule();
+    // Last, since a constructor that throws leaves nobody to call note_end().
+    closing_ = &transport::close_later(links_, [this] {
+      if (on_finalize_) on_finalize_();
+      note_end();
+    });
   }
 
   void start_watch() override {
@@ -321,9 +272,9 @@ class MpiJob final : public Job {
 
   ~MpiJob() override {
     const bool finalized = transport::is_finalized();
-    if (finalization_ != nullptr) release_finalization();
+    if (closing_ != nullptr) note_end();
     if (!finalized && group_parent_ != MPI_COMM_NULL) MPI_Comm_free(&group_parent_);
-    if (!finalized) MPI_Comm_set_name(MPI_COMM_SELF, name_before_.c_str());
+    if (!finalized && name_before_) MPI_Comm_set_name(MPI_COMM_SELF, name_before_->c_str());
     if (!finalized && world_ != MPI_COMM_WORLD && !has_open_barrier_) MPI_Comm_free(&world_);
     if (finalizes_ && !finalized) finalize();
     // If this object initialized MPI but does not finalize it, the process ends because of an error. Then the
@@ -341,8 +292,8 @@ class MpiJob final : public Job {
   }
 
   void allreduce_min(std::span<std::int64_t> values) const override {
-    transport::mpi_check(MPI_Allreduce(MPI_IN_PLACE, values.data(), static_cast<int>(values.size()),
-                                       MPI_INT64_T, MPI_MIN, world_),
+    transport::mpi_check(PMPI_Allreduce(MPI_IN_PLACE, values.data(), static_cast<int>(values.size()),
+                                        MPI_INT64_T, MPI_MIN, world_),
                          "MPI_Allreduce");
   }
 
@@ -398,7 +349,6 @@ class MpiJob final : public Job {
     MPI_Abort(MPI_COMM_WORLD, status);
   }
 
- protected:
   std::string first_loss() const override {
     if (!watch_ || !watch_->has_losses()) return "";
     const Rank lost = watch_->losses().front().rank;
@@ -415,12 +365,9 @@ class MpiJob final : public Job {
     group_key_ = static_cast<std::int64_t>(base::hash_string(broadcast(net::make_token(), 0)) >> 1U | 1U);
   }
 
-  /// Tells the Finalization that it must not call this object any more.
-  void release_finalization() {
-    finalization_->end_session = {};
-    finalization_->has_lost_rank = !first_loss().empty();
-    finalization_->has_several_nodes = !has_one_node();
-    finalization_ = nullptr;
+  /// Ensures that MPI_Finalize does not call this object any more.
+  void note_end() {
+    transport::note_end(*std::exchange(closing_, nullptr), !first_loss().empty(), !has_one_node());
   }
 
   /// MPI_Finalize is collective and has no timeout. If a rank dies during the call and the launcher does not
@@ -446,7 +393,7 @@ class MpiJob final : public Job {
     const int width = 1 - allreduce_min_value(-static_cast<int>(local.size()));  // with the null character
     local.resize(static_cast<std::size_t>(width));
     std::vector<char> all(local.size() * static_cast<std::size_t>(size_));
-    transport::mpi_check(MPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, world_),
+    transport::mpi_check(PMPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, world_),
                          "MPI_Allgather");
     std::vector<std::string> strings;
     for (std::size_t at = 0; at < all.size(); at += local.size()) strings.emplace_back(&all[at]);
@@ -523,13 +470,15 @@ class MpiJob final : public Job {
 
   /// Waits until all ranks have created their session. These are the first messages between them, so a
   /// network problem shows here.
-  void meet(Seconds limit) {
+  void meet(const StartOptions& options) {
+    const Seconds limit = options.timeout;
     const base::SteadyClock clock;
     const Seconds timeout = limit == Seconds(0) ? default_start_limit : limit;
     const bool gives_up = initialized_here_ || limit != Seconds(0);
     std::optional<Seconds> report_time = gives_up ? timeout : start_warning_time(rank_);
     const Seconds start = clock.now();
     barrier_unless([&] {
+      if (!options.is_session) options.on_wait();
       if (!report_time || clock.now() < start + *report_time) return false;
       const std::string text = fmt::format(
           "{} has waited for {} s for the other processes of this job: {}the nodes may not reach each "
@@ -537,7 +486,9 @@ class MpiJob final : public Job {
           "10.0.0.0/24`, or exclude the others, such as `--mca btl_tcp_if_exclude lo,docker0`. The "
           "networks of this node are: {}",
           base::host_name(), report_time->count(),
-          initialized_here_ ? "" : "some may not have created their tutti::Session yet, or ",
+          initialized_here_    ? ""
+          : options.is_session ? "some may not have created their tutti::Session yet, or "
+                               : "some may not have passed this MPI communicator to tutti yet, or ",
           net::describe_networks());
       if (gives_up) throw TimeoutError(text);
       const base::Log log(base::Level::warning, fmt::format("rank {} of {}", rank_, size_));
@@ -547,15 +498,18 @@ class MpiJob final : public Job {
     });
   }
 
-  /// Ensures that there is only one session in the process, since messages of two would be confused. It
-  /// changes the name of MPI_COMM_SELF, which other copies of this library in the process also see.
-  void claim() {
+  void require_allowed_thread() const {
     int main_thread = 0;
     MPI_Is_thread_main(&main_thread);
     base::require(level_ > ThreadLevel::funneled || main_thread != 0,
                   "MPI was initialized at thread level {}: "
-                  "only the thread that initialized it may create a tutti::Session",
+                  "only the thread that initialized it may create a tutti::Session or call tutti::from_mpi()",
                   name_of(level_));
+  }
+
+  /// Ensures that there is only one session in the process. It changes the name of MPI_COMM_SELF, which other
+  /// copies of this library in the process also see.
+  void claim() {
     std::array<char, MPI_MAX_OBJECT_NAME> name{};
     int length = 0;
     transport::mpi_check(MPI_Comm_get_name(MPI_COMM_SELF, name.data(), &length), "MPI_Comm_get_name");
@@ -570,10 +524,10 @@ class MpiJob final : public Job {
   MPI_Comm group_parent_ = MPI_COMM_NULL;  ///< the same processes; see prepare_groups()
   bool shares_mpi_;  ///< whether the program may call MPI, although this object has initialized it
   transport::SessionLinks links_;
-  Finalization* finalization_ = nullptr;   ///< owned by MPI; null once MPI is finalized
-  mutable bool has_open_barrier_ = false;  ///< whether barrier_unless() has given up
-  std::string name_before_;                ///< name of MPI_COMM_SELF before claim() changed it
-  bool ignores_broken_pipes_ = false;      ///< whether the constructor has changed the action of SIGPIPE
+  transport::Closing* closing_ = nullptr;   ///< null once MPI is finalized
+  mutable bool has_open_barrier_ = false;   ///< whether barrier_unless() has given up
+  std::optional<std::string> name_before_;  ///< name of MPI_COMM_SELF before claim() changed it
+  bool ignores_broken_pipes_ = false;       ///< whether the constructor has changed the action of SIGPIPE
 };
 
 }  // namespace

@@ -2,7 +2,6 @@
 #include <link.h>
 
 #include <algorithm>
-#include <array>
 #include <functional>
 #include <string>
 #include <string_view>
@@ -12,22 +11,10 @@
 #include "base/launcher.hpp"
 #include "base/options.hpp"
 #include "bootstrap/job.hpp"
+#include "bootstrap/mpi_library.hpp"
 
 namespace tutti::bootstrap {
 namespace {
-
-/// An MPI library for which tutti can have a module.
-struct MpiFamily {
-  const char* name;
-  const char* module;  ///< file name; the run path of the program or of libtutti.so contains its folder
-  const char* symbol;  ///< a symbol that only this library has
-  Launcher::Kind launcher;
-};
-
-constexpr std::array families{
-    MpiFamily{"Open MPI", "libtutti-mpi-openmpi.so", "ompi_mpi_comm_world", Launcher::Kind::open_mpi},
-    MpiFamily{"MPICH", "libtutti-mpi-mpich.so", "MPIR_Dup_fn", Launcher::Kind::mpich},
-};
 
 using Start = Job*(const StartOptions& options);
 
@@ -36,12 +23,15 @@ struct LoadedModule {
   Start* start = nullptr;
   /// A line for each module that was tried, with its path or the reason why it cannot be loaded.
   std::string report;
+  bool is_unknown = false;  ///< whether the program has an MPI library for which there can be no module
 };
 
 /// Loads the module of a library. It stays loaded, since MPI may have started threads.
 void load(const MpiFamily& family, LoadedModule& module) {
+  // The run path of the program or of libtutti.so contains the folder of this file.
+  const std::string name = fmt::format("libtutti-mpi-{}.so", family.flavour);
   // Plug-ins of Open MPI use symbols of the library without being linked with it.
-  void* const handle = dlopen(family.module, RTLD_NOW | RTLD_GLOBAL);
+  void* const handle = dlopen(name.c_str(), RTLD_NOW | RTLD_GLOBAL);
   void* const start = handle != nullptr ? dlsym(handle, "tutti_start_mpi") : nullptr;
   Dl_info file{};
   const bool loaded = start != nullptr && dladdr(start, &file) != 0;
@@ -69,15 +59,20 @@ LoadedModule find_module() {
   const Launcher::Kind launcher = find_launcher().kind;
   LoadedModule module;
   const auto load_first = [&](const auto& fits) {
-    for (const MpiFamily& family : families) {
+    for (const MpiFamily& family : mpi_families) {
       if (module.start == nullptr && fits(family)) load(family, module);
     }
   };
-  const auto in_use = [](const MpiFamily& family) { return dlsym(RTLD_DEFAULT, family.symbol) != nullptr; };
   const auto has_launched = [&](const MpiFamily& family) { return family.launcher == launcher; };
-  if (std::ranges::any_of(families, in_use)) {
-    load_first(in_use);
-  } else if (std::ranges::any_of(families, has_launched)) {
+  if (const auto library = loaded_mpi_library(); library && library->family != nullptr) {
+    load(*library->family, module);
+  } else if (library) {
+    module.is_unknown = true;
+    module.report = fmt::format(
+        "\n  there is no module for {}; link the program with the ordinary library of Open MPI or MPICH, or "
+        "with one that is compatible with these, such as Intel MPI",
+        library->description);
+  } else if (std::ranges::any_of(mpi_families, has_launched)) {
     load_first(has_launched);
   } else {
     // Slurm can start either library. Open MPI usually speaks PMIx, and MPICH the older PMI.
@@ -113,9 +108,9 @@ std::string load_mpi_module() {
 std::unique_ptr<Job> start_mpi(const StartOptions& options) {
   const LoadedModule& module = module_of_this_process();
   if (module.start == nullptr)
-    base::fail<base::AgreedError>(
-        "cannot load the module for this program's MPI library; build tutti again with that library:{}",
-        module.report);
+    base::fail<base::AgreedError>("cannot load the module for this program's MPI library{}:{}",
+                                  module.is_unknown ? "" : "; build tutti again with that library",
+                                  module.report);
   const Launcher launcher = find_launcher();  // before MPI_Init changes the variables
   base::note_start_of_mpi();
   std::unique_ptr<Job> mpi(module.start(options));

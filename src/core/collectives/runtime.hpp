@@ -48,11 +48,15 @@ class OpenCommunicators {
 
 /// Objects and settings that all communicators of a session share.
 struct Runtime {
+  /// Keeps the job alive if no Session does. It is the first field, and so is destroyed last.
+  std::shared_ptr<const void> job = {};
   base::CoreOptions options;
   std::shared_ptr<ProgressEngine> progress;
   /// The only thread that may call tutti, if MPI was initialized for one thread. By default every thread may.
   std::thread::id only_thread = {};
   base::Log log{base::Level::warning, "tutti"};
+  /// Called when the program starts a collective without waiting for it. Empty unless there is a warning.
+  std::function<void()> on_async_call = {};
   std::shared_ptr<const TuningProfile> profile = {};  ///< null if there is no tuning profile
   /// The cost of messages between the nodes of a site, and between sites, as measured when the session
   /// started. Empty if there are no such messages, or if the cost is known from TUTTI_TUNING_FILE or an

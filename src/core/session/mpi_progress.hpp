@@ -1,5 +1,6 @@
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <thread>
 
@@ -28,13 +29,22 @@ class SharedMpiProgress : private base::NonCopyable {
   ~SharedMpiProgress();
 
  private:
+  const bootstrap::Job& job_;
   std::jthread thread_;
 };
 
-/// Lets MPI advance all requests, and advances the session's operations if no background thread does. Returns
-/// false and does nothing without a session under MPI, or if the thread level may forbid a call from this
-/// thread. Thread-safe; waits for no other rank. After true, repeat the call within
+/// Lets MPI advance all requests, and advances the operations of the session and of from_mpi() if no
+/// background thread does. Returns false and does nothing without a job under MPI, or if the thread level may
+/// forbid a call from this thread. Thread-safe; waits for no other rank. After true, repeat the call within
 /// bootstrap::mpi_poll_interval.
 bool advance_mpi_of_session();
+
+/// Returns what the engine of a job under MPI calls while it waits. Without background threads, the function
+/// also advances the other jobs of the process, since a late rank may be waiting in one of those.
+std::function<void()> poll_beside_other_jobs(const bootstrap::Job& job,
+                                             const collectives::ProgressEngine& engine);
+
+/// Whether a session has initialized MPI at a thread level that leaves no room for calls of the program.
+bool is_mpi_reserved();
 
 }  // namespace tutti

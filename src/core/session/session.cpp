@@ -26,6 +26,7 @@
 #include "tracing/tracing.hpp"
 #include "transport/tcp/process_watch.hpp"
 #include "tutti/launcher.hpp"
+#include "tutti/mpi.hpp"
 
 namespace tutti {
 namespace {
@@ -80,6 +81,13 @@ class Runtimes {
     return found;
   }
 
+  /// Communicators and operations may outlive their job, but not MPI, so all of them end here.
+  void end_communicators() const {
+    const auto runtimes = alive();
+    for (const auto& runtime : runtimes) runtime->communicators->end_all();
+    for (const auto& runtime : runtimes) runtime->progress->finish_all();
+  }
+
  private:
   mutable std::mutex mutex_;
   std::vector<std::weak_ptr<const collectives::Runtime>> all_;
@@ -125,6 +133,50 @@ class StuckCallGuard {
   std::map<std::shared_ptr<const collectives::Runtime>, Pass> passes_;
 };
 
+/// The job of an MPI communicator of the program. Its runtime owns it, so it ends with the last communicator
+/// that was derived from it.
+class BorrowedJob : private base::NonCopyable {
+ public:
+  static Communicator start(bootstrap::MpiHandle handle) {
+    base::require(!is_mpi_reserved(),
+                  "from_mpi: a tutti::Session has initialized MPI for its own use; set "
+                  "SessionOptions::shares_mpi, or initialize MPI before you start the session");
+    bootstrap::StartOptions options = start_options(nullptr, nullptr, {.on_wait = advance_mpi_of_session});
+    options.mpi_communicator = handle;
+    options.is_session = false;
+    const auto self = std::make_shared<BorrowedJob>();
+    self->job_ = bootstrap::start_job(options);
+    const bool is_whole_job = self->job_->size() == find_launcher().size.value_or(1);
+    Communicator world = make_world(
+        *self->job_, {.warns_of_idle_fabric = true, .may_begin_trace = is_whole_job, .owner = self});
+    self->serve(collectives::state_of(world).shared_runtime());
+    return world;
+  }
+
+  ~BorrowedJob() { stop_serving(); }
+
+ private:
+  void serve(const std::shared_ptr<const collectives::Runtime>& runtime) {
+    runtimes_.add(runtime);
+    shared_progress_.emplace(*job_, runtime->progress, /*shares_mpi=*/false);
+    if (const auto& watch = job_->watch())
+      watch->after_loss(StuckCallGuard(runtimes_, runtime->log, [this] { return job_->first_loss(); }));
+    job_->on_finalize([this] {
+      runtimes_.end_communicators();
+      stop_serving();
+    });
+  }
+
+  void stop_serving() {
+    shared_progress_.reset();
+    if (job_ && job_->watch()) job_->watch()->after_loss({});
+  }
+
+  std::unique_ptr<bootstrap::Job> job_;
+  Runtimes runtimes_;
+  std::optional<SharedMpiProgress> shared_progress_;
+};
+
 }  // namespace
 
 /// Connects this process with the others, and creates the communicator of all ranks.
@@ -146,7 +198,7 @@ class Session::Impl {
       has_ended_ = true;
     });
     if (job_->rank() == 0) {
-      warn_of_thread_level(*job_, options, state.runtime().log);
+      warn_of_lost_groups(*job_, options, state.runtime().log);
       warn_of_binding(*job_, options.compute_threads, state.runtime().log);
     }
     const auto [mode, reason] = select_progress(*job_);
@@ -200,11 +252,8 @@ class Session::Impl {
   }
 
  private:
-  /// Communicators and operations may outlive the session, but not MPI, so all of them end here.
   void end_communicators() {
-    const auto runtimes = runtimes_.alive();
-    for (const auto& runtime : runtimes) runtime->communicators->end_all();
-    for (const auto& runtime : runtimes) runtime->progress->finish_all();
+    runtimes_.end_communicators();
     guard_calls(false);
   }
 
@@ -258,6 +307,14 @@ void Session::abort(int status) {
   tracing::flush();
   impl_->job().abort(status);
   std::abort();
+}
+
+Communicator from_mpi(ompi_communicator_t* comm) {
+  return BorrowedJob::start(static_cast<void*>(comm));
+}
+
+Communicator from_mpi(int comm) {
+  return BorrowedJob::start(comm);
 }
 
 Communicator join(const Rendezvous& rendezvous, const JoinOptions& options) {

@@ -64,18 +64,29 @@ const char* way_to_fabric(const bootstrap::Job& job) {
   return "start the job with mpirun";
 }
 
+std::string thread_level_text(const bootstrap::Job& job, std::string_view consequence) {
+  return fmt::format("MPI runs at thread level {}, so {}; {}", name_of(job.thread_level()), consequence,
+                     job.initialized_here()
+                         ? "use an MPI library that supports MPI_THREAD_MULTIPLE"
+                         : "initialize it with MPI_Init_thread and MPI_THREAD_MULTIPLE (mpi4py does "
+                           "by default), or let tutti initialize it");
+}
+
 }  // namespace
 
-void warn_of_thread_level(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log) {
-  if (!job.uses_mpi() || job.size() == 1) return;
-  const bool loses_groups = options.shares_mpi && job.group_key() == 0;
-  if (!loses_groups && select_progress(job).first == collectives::ProgressMode::background_thread) return;
-  log(base::Level::warning, "MPI runs at thread level {}, so {}; {}", name_of(job.thread_level()),
-      loses_groups ? "process groups cannot use it, and send by TCP instead"
-                   : "communication cannot overlap with computation",
-      job.initialized_here() ? "use an MPI library that supports MPI_THREAD_MULTIPLE"
-                             : "initialize it with MPI_Init_thread and MPI_THREAD_MULTIPLE (mpi4py does "
-                               "by default), or let tutti initialize it");
+void warn_of_lost_groups(const bootstrap::Job& job, const SessionOptions& options, const base::Log& log) {
+  if (job.uses_mpi() && job.size() > 1 && options.shares_mpi && job.group_key() == 0)
+    log(base::Level::warning, "{}",
+        thread_level_text(job, "process groups cannot use it, and send by TCP instead"));
+}
+
+std::function<void()> warning_of_no_overlap(const bootstrap::Job& job, const base::Log& log) {
+  if (job.size() == 1 || select_progress(job).first == collectives::ProgressMode::background_thread)
+    return {};
+  return [log, text = thread_level_text(job, "communication cannot overlap with computation")] {
+    static std::atomic<bool> has_warned = false;
+    if (!has_warned && !has_warned.exchange(true)) log(base::Level::warning, "{}", text);
+  };
 }
 
 void warn_of_binding(const bootstrap::Job& job, int compute_threads, const base::Log& log) {

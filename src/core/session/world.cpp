@@ -153,9 +153,8 @@ Settings agreed_settings(const bootstrap::Job& job, const WorldOptions& given) {
   const bool may_use_tcp = options.tcp && !options.link;
   // The root of a trace is the first rank that records one already, or else the first that has the variable.
   const std::int64_t ranks = job.size();
-  const std::int64_t claim = job.rank() + (tracing::is_active()    ? 0
-                                           : options.trace.empty() ? 2 * ranks
-                                                                   : ranks);
+  const bool wants_trace = given.may_begin_trace && !options.trace.empty();
+  const std::int64_t claim = job.rank() + (tracing::is_active() ? 0 : wants_trace ? ranks : 2 * ranks);
   const std::int64_t key = given.enclosing != nullptr ? given.enclosing->job.group_key() : 0;
   // One allreduce(min) for all values; min(~x) is ~max(x).
   std::array<std::int64_t, 8> facts{error_message.empty(),
@@ -313,7 +312,10 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
                                                    std::span<const Rank> sites) {
   auto runtime = std::make_shared<collectives::Runtime>();
   runtime->options = settings.options;
+  runtime->job = options.owner;
   runtime->log = log;
+  if (job.rank() == 0 && !options.session.shares_mpi)
+    runtime->on_async_call = warning_of_no_overlap(job, log);
   if (job.thread_level() <= ThreadLevel::funneled) runtime->only_thread = std::this_thread::get_id();
   runtime->processors = job.processors_on_node();
   const base::CoreLimits cores{.of_rank = base::usable_processors(),
@@ -341,7 +343,8 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->uses_tcp = network.connections != nullptr;
   runtime->is_encrypted = network.is_encrypted;
   runtime->is_generation = options.is_generation;
-  const std::function<void()> poll_mpi = with_mpi.uses_mpi() ? with_mpi.poll() : advance_mpi_of_session;
+  const std::function<void()> poll_mpi =
+      with_mpi.uses_mpi() ? poll_beside_other_jobs(with_mpi, *runtime->progress) : advance_mpi_of_session;
   runtime->progress->set_poll_library(poll_mpi);
   if (network.connections) use_connections(*runtime, network.connections, poll_mpi);
   if (with_mpi.thread_level() == ThreadLevel::multiple) runtime->progress->allow_concurrent_mpi_calls();

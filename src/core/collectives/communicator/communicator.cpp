@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "base/error.hpp"
+#include "collectives/communicator/mpi_in_place.hpp"
 #include "collectives/communicator/state.hpp"
 #include "collectives/p2p/direct_reduction.hpp"
 
@@ -232,15 +233,16 @@ std::string custom_op_problem(const CommunicatorState& state, const Call& call, 
                                   : "";
 }
 
-Work start_custom_reduction(CommunicatorState& state, const Call& call, std::size_t width) {
+std::shared_ptr<collectives::Awaitable> start_custom_reduction(CommunicatorState& state, const Call& call,
+                                                               std::size_t width) {
   state.check_open(call.operation());
   state.check(call);  // the type must be known, and the sizes must not overflow
   if (const std::string problem = custom_op_problem(state, call, width); !problem.empty())
     base::fail<InvalidArgument>("{} on {}: {}", call.operation(), state.transport().describe(state.rank()),
                                 problem);
-  return Work(state.start(call, [&](collectives::FailureDetector& /*detector*/, std::uint32_t sequence) {
+  return state.start(call, [&](collectives::FailureDetector& /*detector*/, std::uint32_t sequence) {
     return collectives::make_direct_reduction(state, call, sequence);
-  }));
+  });
 }
 
 /// Checks that the input and output buffers match, and builds the Call; CommunicatorState checks the rest.
@@ -303,22 +305,42 @@ Work start_custom_reduction(CommunicatorState& state, const Call& call, std::siz
   return call;
 }
 
+bool has_mpi_in_place(const Call& call) {
+  return collectives::is_mpi_in_place(call.input) || collectives::is_mpi_in_place(call.output);
+}
+
+Work start_call(CommunicatorState& state, const detail::CallArguments& arguments,
+                const detail::Operands& buffers, const CallOptions& options) {
+  const auto start = [&](Call&& plain) -> std::shared_ptr<collectives::Awaitable> {
+    const Call& call = state.prepare(std::move(plain), options);
+    if (call.custom_op != nullptr) return start_custom_reduction(state, call, buffers.in_width);
+    return state.start_or_complete(call);
+  };
+  std::vector<std::size_t> counts;
+  Call call = checked_call(state, arguments, buffers, counts);
+  if (has_mpi_in_place(call)) [[unlikely]]
+    return state.handle_of(collectives::start_in_place(state, call, start));
+  return state.handle_of(start(std::move(call)));
+}
+
 }  // namespace
 
 void Communicator::run(const detail::CallArguments& arguments, const detail::Operands& buffers,
                        const CallOptions& options) {
-  if (arguments.op.custom != nullptr) return start(arguments, buffers, options).wait();
+  if (arguments.op.custom != nullptr) return start_call(*state_, arguments, buffers, options).wait();
+  const auto run = [&](Call&& plain) { state_->run(state_->prepare(std::move(plain), options)); };
   std::vector<std::size_t> counts;
-  state_->run(state_->prepare(checked_call(*state_, arguments, buffers, counts), options));
+  Call call = checked_call(*state_, arguments, buffers, counts);
+  if (has_mpi_in_place(call)) [[unlikely]]
+    return collectives::run_in_place(*state_, call, run);
+  run(std::move(call));
 }
 
 Work Communicator::start(const detail::CallArguments& arguments, const detail::Operands& buffers,
                          const CallOptions& options) {
-  std::vector<std::size_t> counts;
-  Call plain = checked_call(*state_, arguments, buffers, counts);
-  const Call& call = state_->prepare(std::move(plain), options);
-  if (call.custom_op != nullptr) return start_custom_reduction(*state_, call, buffers.in_width);
-  return state_->handle_of(state_->start_or_complete(call));
+  if (const auto& warn = state_->runtime().on_async_call) [[unlikely]]
+    warn();
+  return start_call(*state_, arguments, buffers, options);
 }
 
 std::vector<std::string> Communicator::allgather_strings(std::string_view string, std::string_view name) {

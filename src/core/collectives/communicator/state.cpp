@@ -223,7 +223,8 @@ void CommunicatorState::check_open(std::string_view call) const {
         "more threads; initialize it with MPI_THREAD_SERIALIZED or MPI_THREAD_MULTIPLE",
         call, transport_->describe(rank()));
   }
-  if (ended_) base::fail<Error>("{}: the tutti::Session of this communicator has ended", call);
+  if (ended_)
+    base::fail<Error>("{}: the tutti::Session of this communicator has ended, or MPI was finalized", call);
   if (detector_.is_aborted()) base::fail<PeerLostError>("{}: the communicator was aborted", call);
 }
 
@@ -550,6 +551,7 @@ std::shared_ptr<AsyncOperation> CommunicatorState::start(const Call& call, const
                                                          std::optional<Seconds> timeout) {
   check_alive(call.operation());
   check(call);
+  if (runtime_->on_async_call && call.custom_op == nullptr) runtime_->on_async_call();
   return start_checked(call, is_on_device(call), make, timeout.value_or(this->timeout()));
 }
 

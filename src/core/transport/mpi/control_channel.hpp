@@ -16,10 +16,10 @@ namespace tutti::transport {
 
 /// Exchanges the control messages of all communicators of a session.
 ///
-/// They use one MPI communicator, which is never freed. Control messages may arrive after the communicator
-/// that they are about was destroyed. If they were sent on that one, MPI could deliver them to a new
-/// communicator with the same context ID. Thread-safe, since the groups of join() have progress locks
-/// of their own. It must exist until MPI is finalized.
+/// They use one MPI communicator, which outlives the session. Control messages may arrive after the
+/// communicator that they are about was destroyed. If they were sent on that one, MPI could deliver them to a
+/// new communicator with the same context ID. Thread-safe, since the groups of join() have progress locks of
+/// their own. See channel_closing.hpp for its end.
 class ControlChannel : private base::NonCopyable {
  public:
   /// Collective over `world`, the processes of the session.

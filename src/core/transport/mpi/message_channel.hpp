@@ -19,9 +19,9 @@ namespace tutti::transport {
 
 /// Carries the point-to-point messages over MPI, for all communicators of a session. Ranks are those of
 /// the session, and `identity` names the communicator, as in ControlChannel. Like that, it is thread-safe,
-/// and must exist until MPI is finalized.
+/// and outlives the session.
 ///
-/// It has an MPI communicator of its own, which is never freed. A message may still be on its way when its
+/// It has an MPI communicator of its own. A message may still be on its way when its
 /// receiver ends a communicator, and MPI would hand it to the next one that gets the same context number.
 ///
 /// A message is a header, which includes a short payload. A longer one follows in parts under another tag.
@@ -57,6 +57,8 @@ class MessageChannel : private base::NonCopyable {
   bool is_arriving(std::uint64_t identity, Rank from) const;
 
   /// See ControlChannel.
+  MPI_Comm world() const { return comm_; }
+
   std::vector<std::int64_t> sent_counts() const;
   bool drain(std::int64_t expected);
 

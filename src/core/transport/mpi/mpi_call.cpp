@@ -53,7 +53,8 @@ std::vector<std::string> gather_locations(MPI_Comm comm, Rank size) {
   const std::string text = fmt::format("{}, pid {}", base::host_name().substr(0, 64), base::process_id());
   std::memcpy(local.data(), text.data(), std::min(text.size(), width - 1));
   std::vector<char> all(width * static_cast<std::size_t>(size));
-  mpi_check(MPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, comm), "MPI_Allgather");
+  mpi_check(PMPI_Allgather(local.data(), width, MPI_CHAR, all.data(), width, MPI_CHAR, comm),
+            "MPI_Allgather");
   std::vector<std::string> places;
   for (Rank rank = 0; rank < size; ++rank)
     places.emplace_back(all.data() + width * static_cast<std::size_t>(rank));

@@ -1,6 +1,7 @@
 #pragma once
 
 // The only header that includes mpi.h. The files that include it are compiled once for each MPI library.
+// They call the blocking collectives that bridges/preload defines by their PMPI_ names, and so bypass it.
 #define OMPI_SKIP_MPICXX 1
 #define MPICH_SKIP_MPICXX 1
 #include <mpi.h>

@@ -94,30 +94,30 @@ class Native final : public MpiCollectives {
 
   bool supports(DType type, std::size_t count) const override { return !is_half(type) && count <= INT_MAX; }
 
-  void barrier() override { mpi_check(MPI_Barrier(comm_), "MPI_Barrier"); }
+  void barrier() override { mpi_check(PMPI_Barrier(comm_), "MPI_Barrier"); }
 
   void run(const MpiCall& call) override {
     const Arguments a(call);
     switch (call.collective) {
       case Collective::allreduce:
-        mpi_check(MPI_Allreduce(a.in, a.out, a.count, a.type, a.op, comm_), "MPI_Allreduce");
+        mpi_check(PMPI_Allreduce(a.in, a.out, a.count, a.type, a.op, comm_), "MPI_Allreduce");
         return;
       case Collective::reduce_scatter:
-        mpi_check(MPI_Reduce_scatter_block(call.in, a.out, a.count, a.type, a.op, comm_),
+        mpi_check(PMPI_Reduce_scatter_block(call.in, a.out, a.count, a.type, a.op, comm_),
                   "MPI_Reduce_scatter_block");
         return;
       case Collective::allgather:
-        mpi_check(MPI_Allgather(call.in, a.count, a.type, a.out, a.count, a.type, comm_), "MPI_Allgather");
+        mpi_check(PMPI_Allgather(call.in, a.count, a.type, a.out, a.count, a.type, comm_), "MPI_Allgather");
         return;
       case Collective::broadcast:
         mpi_check(MPI_Bcast(a.out, a.count, a.type, a.root, comm_), "MPI_Bcast");
         return;
       case Collective::reduce:
-        mpi_check(MPI_Reduce(input_of_reduce(call, comm_), a.out, a.count, a.type, a.op, a.root, comm_),
+        mpi_check(PMPI_Reduce(input_of_reduce(call, comm_), a.out, a.count, a.type, a.op, a.root, comm_),
                   "MPI_Reduce");
         return;
       case Collective::alltoall:
-        mpi_check(MPI_Alltoall(call.in, a.count, a.type, a.out, a.count, a.type, comm_), "MPI_Alltoall");
+        mpi_check(PMPI_Alltoall(call.in, a.count, a.type, a.out, a.count, a.type, comm_), "MPI_Alltoall");
         return;
       case Collective::gather:
         mpi_check(MPI_Gather(call.in, a.count, a.type, a.out, a.count, a.type, a.root, comm_), "MPI_Gather");

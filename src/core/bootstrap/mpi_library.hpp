@@ -1,0 +1,55 @@
+#pragma once
+
+#include <dlfcn.h>
+
+#include <algorithm>
+#include <array>
+#include <optional>
+#include <string>
+#include <string_view>
+
+#include "tutti/launcher.hpp"
+
+/// Recognizes the MPI library of a process. Handles such as MPI_Comm differ between libraries, so code that
+/// was compiled for one of them crashes in another. The library for LD_PRELOAD also includes this header.
+namespace tutti::bootstrap {
+
+/// MPI libraries with the same binary interface.
+struct MpiFamily {
+  const char* name;
+  const char* flavour;  ///< the name in file names
+  const char* symbol;   ///< a symbol that only these libraries have
+  Launcher::Kind launcher;
+};
+
+inline constexpr std::array mpi_families{
+    MpiFamily{"Open MPI", "openmpi", "ompi_mpi_comm_world", Launcher::Kind::open_mpi},
+    MpiFamily{"MPICH", "mpich", "MPIR_Dup_fn", Launcher::Kind::mpich},
+};
+
+struct MpiLibrary {
+  const MpiFamily* family = nullptr;  ///< null if tutti does not work with this library
+  std::string description;            ///< its path, and what else is known about it
+};
+
+/// Returns the library to which the dynamic linker binds calls of MPI, if the process has loaded one.
+inline std::optional<MpiLibrary> loaded_mpi_library() {
+  // Profilers define the names without the prefix P, and stubs for serial programs only those.
+  const void* function = dlsym(RTLD_DEFAULT, "PMPI_Initialized");
+  if (function == nullptr) function = dlsym(RTLD_DEFAULT, "MPI_Initialized");
+  Dl_info file{};
+  if (function == nullptr || dladdr(function, &file) == 0) return {};
+  // If the library is a part of the program, the result is null, which is RTLD_DEFAULT.
+  void* const library = dlopen(file.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
+  // MPICH's ordinary library has this function too, and answers with -1.
+  auto* const abi_version = reinterpret_cast<int (*)(int*, int*)>(dlsym(library, "MPI_Abi_get_version"));
+  int major = 0;
+  int minor = 0;
+  if (abi_version != nullptr && abi_version(&major, &minor) == 0 && major > 0)
+    return MpiLibrary{.description = file.dli_fname + std::string(", which has the standard ABI of MPI 5")};
+  const auto* const family = std::ranges::find_if(
+      mpi_families, [&](const MpiFamily& each) { return dlsym(library, each.symbol) != nullptr; });
+  return MpiLibrary{family != mpi_families.end() ? family : nullptr, file.dli_fname};
+}
+
+}  // namespace tutti::bootstrap
