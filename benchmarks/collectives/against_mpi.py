@@ -75,7 +75,11 @@ def compile_programs(options: Namespace, directory: Path) -> list[Library]:
 
     is_c = options.interface == "c"
     tutti = linking("tutti_c" if is_c else "tutti", ROOT / "include", BUILD.resolve())
-    add("tutti", "mpirun", [*tutti, "-DC_API"] if is_c else tutti)
+    if options.interface == "preload":
+        preload = linking("tutti_preload_openmpi", ROOT / "include", BUILD.resolve())
+        add("tutti", "mpirun", ["mpicxx", *preload[1:], "-DPLAIN_MPI"])
+    else:
+        add("tutti", "mpirun", [*tutti, "-DC_API"] if is_c else tutti)
     for library in options.mpi or ["MPI"]:
         name, _, given = library.partition("=")
         if not given:
@@ -222,7 +226,12 @@ def read_options() -> Namespace:
     sizes = "24 2200 52000 410000 2100000 21000000"
     add("--bytes", type=list_of(byte_count), default=sizes, help=f"of a rank's larger buffer [{sizes}]")
     add("--cells", type=list_of(str), default=CELLS, help=f"any of {', '.join(CELLS)} [all]")
-    add("--interface", choices=["c++", "c"], default="c++", help="of tutti [c++]")
+    add(
+        "--interface",
+        choices=["c++", "c", "preload"],
+        default="c++",
+        help="of tutti; preload needs Open MPI [c++]",
+    )
     add("--ranks", type=positive, default=2, help="on one node [2]")
     add("--nodes", metavar="SHAPE", type=shape, help=f"replaces --ranks; {SHAPE_HELP}")
     add("--rate", metavar="BANDWIDTH", help="of each node's link, such as 1gbit [no limit]")

@@ -29,6 +29,13 @@ for program in {c,cpp}_{pkg_config,cmake}; do
   run-mpi 2 "./$program" | grep -Fx 'average over 2 ranks: 0.5'
 done
 
+cat >barrier.c <<'TEXT'
+#include <mpi.h>
+int main(void) { return MPI_Init(0, 0) || MPI_Barrier(MPI_COMM_WORLD) || MPI_Finalize(); }
+TEXT
+mpicc barrier.c -o barrier
+run-mpi 2 env LD_PRELOAD=libtutti_preload_openmpi.so TUTTI_PRELOAD_REPORT=on ./barrier 2>&1 | grep 'MPI_Barrier: 1 taken'
+
 tutti train --ranks 2 --epochs 2 --output-dir run | grep 'bit-identical on 2 ranks'
 tutti report run
 tutti-scaling --ranks 2 --kinds bench --bench "-e 4K" | grep "wrote scaling.html"

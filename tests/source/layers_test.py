@@ -43,8 +43,10 @@ def forbidden_includes(sources):
                 # Headers of the standard library have neither a folder nor a suffix.
                 if not re.fullmatch(r"[a-z_]+" if quote == "<" else r"tutti/.*", header):
                     yield f"{path}: a public header may include only the standard library, not {header}"
-            elif header == "mpi.h" and not re.match(r"src/core/(transport/mpi/|bootstrap/mpi_job)", path):
-                yield f"{path}: only transport/mpi and bootstrap/mpi_job.cpp may call MPI"
+            elif header == "mpi.h" and not re.match(
+                r"src/core/(transport/mpi/|bootstrap/mpi_job)|bridges/preload/", path
+            ):
+                yield f"{path}: only transport/mpi, bootstrap/mpi_job.cpp and bridges/preload may call MPI"
             elif layer and quote == '"' and layer_of(header) not in LAYERS[layer] | {None}:
                 yield f"{path}: {layer} may not use {layer_of(header)}; see cmake/layers.cmake"
 
