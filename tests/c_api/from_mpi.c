@@ -25,8 +25,17 @@ enum { max_ranks = 8, long_count = 30011, capacity = max_ranks * (long_count + 2
 static int ours[capacity];
 static int theirs[capacity];
 
+static int input_at(int i) {
+  return (i * 7 + 1) % 1009 * (rank + 2);
+}
+
 static void fill(void) {
-  for (int i = 0; i < capacity; ++i) ours[i] = theirs[i] = (i * 7 + 1) % 1009 * (rank + 2);
+  for (int i = 0; i < capacity; ++i) ours[i] = theirs[i] = input_at(i);
+}
+
+static int is_unchanged_from(int first) {
+  while (first < capacity && ours[first] == input_at(first)) ++first;
+  return first == capacity;
 }
 
 static int are_equal(int count) {
@@ -147,11 +156,11 @@ static void compare_in_place(tutti_comm_t comm, int count, int blocks) {
   fill();
   MPI_Reduce_scatter_block(MPI_IN_PLACE, theirs, count, MPI_INT, MPI_SUM, world);
   CALL(reduce_scatter, MPI_IN_PLACE, ours, n, TUTTI_I32, TUTTI_SUM);
-  REQUIRE(are_equal(count));
+  REQUIRE(are_equal(count) && is_unchanged_from(count));
   fill();
   MPI_Reduce_scatter(MPI_IN_PLACE, theirs, counts, MPI_INT, MPI_SUM, world);
   CALL(reduce_scatterv, MPI_IN_PLACE, ours, sizes, TUTTI_I32, TUTTI_SUM);
-  REQUIRE(are_equal(counts[rank]));
+  REQUIRE(are_equal(counts[rank]) && is_unchanged_from(counts[rank]));
 }
 
 static void check_in_place(void) {

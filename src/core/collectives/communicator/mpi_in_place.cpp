@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "base/error.hpp"
+#include "collectives/aligned_bytes.hpp"
 #include "collectives/communicator/state.hpp"
 
 namespace tutti::collectives {
@@ -83,12 +84,15 @@ void run_in_place(CommunicatorState& state, Call call, const std::function<void(
   if (resolve_in_place(state, call)) {
     run(Call(call));
   } else if (call.collective == schedule::Collective::reduce_scatter) {
-    // Moving one block of the result is cheaper than copying the input.
+    // Copying one block of the result is cheaper than copying the input. Programs expect that the rest of the
+    // buffer stays as it is, so the result cannot wait in this rank's own block.
     input_on_host(state, call);
-    auto* const first = static_cast<std::byte*>(call.output);
-    call.output = first + call.block_start(state.rank()) * call.element_bytes();
+    const std::size_t bytes = call.block_count(state.rank()) * call.element_bytes();
+    const AlignedBytes result(call.block_start(state.rank()) == 0 ? 0 : bytes);
+    void* const first = call.output;
+    if (result.data() != nullptr) call.output = result.data();
     run(Call(call));
-    std::memmove(first, call.output, call.block_count(state.rank()) * call.element_bytes());
+    if (result.data() != nullptr) std::memcpy(first, result.data(), bytes);
   } else {
     const std::vector<std::byte> copy = use_copy_of_input(state, call);
     run(Call(call));
