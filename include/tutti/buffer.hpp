@@ -5,6 +5,8 @@
 #include <span>
 #include <utility>
 
+#include "tutti/export.hpp"
+
 namespace tutti {
 
 /// An array in symmetric memory: the other ranks of the node can access it directly. Collectives on such

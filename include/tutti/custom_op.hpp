@@ -7,6 +7,8 @@
 #include <type_traits>
 #include <utility>
 
+#include "tutti/export.hpp"
+
 /// Reductions with the program's own function, like MPI_Op_create. This one is MPI_MAXLOC:
 ///
 ///     struct Best { float score; tutti::Rank rank; };

@@ -3,6 +3,8 @@
 #include <string>
 #include <vector>
 
+#include "tutti/export.hpp"
+
 /// The result of Communicator::network(), which `tutti info` prints too.
 namespace tutti {
 

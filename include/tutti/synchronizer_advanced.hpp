@@ -10,6 +10,8 @@
 #include <utility>
 #include <vector>
 
+#include "tutti/export.hpp"
+
 /// The types of synchronizer.hpp that an ordinary training loop does not need: hooks and traits for the
 /// authors of frameworks, options for research, and statistics.
 namespace tutti {

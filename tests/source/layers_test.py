@@ -41,7 +41,8 @@ def forbidden_includes(sources):
         for quote, header in re.findall(r'^\s*#\s*include\s*([<"])([^>"]+)', text, re.MULTILINE):
             if path.startswith("include/"):
                 # Headers of the standard library have neither a folder nor a suffix.
-                if not re.fullmatch(r"[a-z_]+" if quote == "<" else r"tutti/.*", header):
+                # export.hpp reports an old standard by including a sentence.
+                if not re.fullmatch(r"[a-z_]+" if quote == "<" else r"tutti/.*|tutti's .*", header):
                     yield f"{path}: a public header may include only the standard library, not {header}"
             elif header == "mpi.h" and not re.match(
                 r"src/core/(transport/mpi/|bootstrap/mpi_job)|bridges/preload/", path
