@@ -298,8 +298,9 @@ struct CodecDescriptor {
   /// For the tests of built-in codecs: settings that exercise other code than the defaults do, such as
   /// "block=128". A slow test may try only the last setting that applies to it.
   std::vector<std::string> variants = {};
-  /// For the tests of built-in codecs: an upper bound on the relative error, |error| / |sum|, of one sum of
-  /// normally distributed gradients over up to five ranks, with the default options.
+  /// An upper bound on the relative error, |error| / |sum|, of one sum of normally distributed gradients over
+  /// up to five ranks, with the default options. Above 0.5, the codec's residuals count as large; see
+  /// SyncOptions::uneven_data.
   double max_error = 1;
 };
 
