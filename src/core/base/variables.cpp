@@ -90,10 +90,12 @@ constexpr auto gpu_variables = std::to_array<VariableInfo>({
 });
 
 constexpr auto preload_variables = std::to_array<VariableInfo>({
-    {"TUTTI_PRELOAD", "on", "With off, the library for unchanged MPI programs passes all calls to MPI."},
+    {"TUTTI_PRELOAD", "on", "With off, the library for unchanged MPI programs passes all calls to MPI.",
+     ValueKind::flag},
     {"TUTTI_PRELOAD_REPORT", "off",
      "With on, rank 0 prints in MPI_Finalize how many of its calls that library has taken over, and why it "
-     "has passed the others to MPI."},
+     "has passed the others to MPI.",
+     ValueKind::flag},
 });
 
 constexpr auto diagnostic_variables = std::to_array<VariableInfo>({
