@@ -76,7 +76,7 @@ def compile_programs(options: Namespace, directory: Path) -> list[Library]:
     is_c = options.interface == "c"
     tutti = linking("tutti_c" if is_c else "tutti", ROOT / "include", BUILD.resolve())
     if options.interface == "preload":
-        preload = linking("tutti_preload_openmpi", ROOT / "include", BUILD.resolve())
+        preload = linking("tutti_preload", ROOT / "include", BUILD.resolve())
         add("tutti", "mpirun", ["mpicxx", *preload[1:], "-DPLAIN_MPI"])
     else:
         add("tutti", "mpirun", [*tutti, "-DC_API"] if is_c else tutti)
@@ -230,7 +230,7 @@ def read_options() -> Namespace:
         "--interface",
         choices=["c++", "c", "preload"],
         default="c++",
-        help="of tutti; preload needs Open MPI [c++]",
+        help="of tutti [c++]",
     )
     add("--ranks", type=positive, default=2, help="on one node [2]")
     add("--nodes", metavar="SHAPE", type=shape, help=f"replaces --ranks; {SHAPE_HELP}")

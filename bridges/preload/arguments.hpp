@@ -2,12 +2,15 @@
 
 #include <mpi.h>
 
+#include <bit>
 #include <cstddef>
+#include <cstdint>
 #include <optional>
 #include <vector>
 
 #include "tutti/error.hpp"
 #include "tutti/types.hpp"
+#include "tutti/view.hpp"
 
 /// Translates the types, reductions and buffers of MPI.
 namespace tutti::preload {
@@ -56,6 +59,26 @@ struct Reduction {
   std::size_t count = 0;
   DType type = DType::u8;
   Op op = Op::sum;
+};
+
+/// The input of a call, or a copy of it if it overlaps the output. The standard forbids that, but MPI
+/// libraries tolerate it.
+struct Input {
+  Input(ConstView in, View out) : view(in) {
+    const std::size_t bytes = in.count * size_of(in.type);
+    const auto from = std::bit_cast<std::uintptr_t>(in.data);
+    const auto to = std::bit_cast<std::uintptr_t>(out.data);
+    const bool overlaps = from < to ? to - from < bytes : from - to < out.count * size_of(out.type);
+    if (!overlaps || in.data == MPI_IN_PLACE || in.data == nullptr || out.count == 0 || out.data == nullptr ||
+        out.data == MPI_IN_PLACE)
+      return;
+    const auto* const first = static_cast<const std::byte*>(in.data);
+    copy.assign(first, first + bytes);
+    view.data = copy.data();
+  }
+
+  ConstView view;
+  std::vector<std::byte> copy;
 };
 
 /// One side of a collective that only copies. Ranks may describe the same data by different types, so only

@@ -1,4 +1,4 @@
-// The functions of MPI that the library replaces. Each runs its call either in tutti or in PMPI.
+// The functions of MPI to which front.cpp forwards. Each runs its call either in tutti or in PMPI.
 #include <mpi.h>
 
 #include <algorithm>
@@ -87,8 +87,8 @@ int reduce_scatter_block(InMpi in_mpi, const void* in, void* out, Count count, M
   Counterpart& counterpart = Counterpart::of(comm);
   const Reduction call(count, counterpart.size(), type, op);
   const auto run = [&](Communicator& engine) {
-    engine.reduce_scatter(ConstView(in, call.count * counterpart.size(), call.type),
-                          View(out, call.count, call.type), call.op);
+    const View to(out, call.count, call.type);
+    engine.reduce_scatter(Input({in, call.count * counterpart.size(), call.type}, to).view, to, call.op);
   };
   return dispatch(Function::reduce_scatter, comm, counterpart, call.bytes, run,
                   [&] { return in_mpi(in, out, count, type, op, comm); });
@@ -104,9 +104,8 @@ int reduce_scatter(InMpi in_mpi, const void* in, void* out, const Count* counts,
                        op);
   const auto run = [&](Communicator& engine) {
     const std::vector<std::size_t> sizes(given.begin(), given.end());
-    engine.reduce_scatterv(ConstView(in, call.count, call.type),
-                           View(out, sizes[static_cast<std::size_t>(engine.rank())], call.type), sizes,
-                           call.op);
+    const View to(out, sizes[static_cast<std::size_t>(engine.rank())], call.type);
+    engine.reduce_scatterv(Input({in, call.count, call.type}, to).view, to, sizes, call.op);
   };
   return dispatch(Function::reduce_scatter, comm, counterpart, call.bytes, run,
                   [&] { return in_mpi(in, out, counts, type, op, comm); });
@@ -124,9 +123,9 @@ int exchange(Function function, InMpi in_mpi, const void* in, Count in_count, MP
                gathers ? std::min<std::size_t>(1, counterpart.size()) : counterpart.size());
   const auto run = [&](Communicator& engine) {
     if (is_in_place) output.read(out, comm);
-    const ConstView from(is_in_place ? in : input.read(in, comm), input.bytes(), DType::u8);
     const View to(output.begin_writing(out), output.bytes(), DType::u8);
-    gathers ? engine.allgather(from, to) : engine.alltoall(from, to);
+    const Input from({is_in_place ? in : input.read(in, comm), input.bytes(), DType::u8}, to);
+    gathers ? engine.allgather(from.view, to) : engine.alltoall(from.view, to);
     output.finish_writing(out, comm);
   };
   const bool is_valid = output.block_bytes() && input.block_bytes() == output.block_bytes();
@@ -139,19 +138,7 @@ int exchange(Function function, InMpi in_mpi, const void* in, Count in_count, MP
 
 using namespace tutti::preload;
 
-// NOLINTBEGIN(readability-identifier-naming, readability-inconsistent-declaration-parameter-name)
 extern "C" {
-
-// A library that does not fit the program must say so before the first handle of MPI reaches it.
-TUTTI_API int MPI_Init(int* argc, char*** argv) {
-  check_process();
-  return PMPI_Init(argc, argv);
-}
-
-TUTTI_API int MPI_Init_thread(int* argc, char*** argv, int required, int* provided) {
-  check_process();
-  return PMPI_Init_thread(argc, argv, required, provided);
-}
 
 TUTTI_API int MPI_Finalize() {
   int is_running = 0;
@@ -176,33 +163,37 @@ TUTTI_API int MPI_Barrier(MPI_Comm comm) {
       [](tutti::Communicator& engine) { engine.barrier(); }, [&] { return PMPI_Barrier(comm); });
 }
 
+/// The address of a function would have to exist when the module is loaded.
+#define TUTTI_LAZY(FUNCTION) [](auto... arguments) { return FUNCTION(arguments...); }
+
 /// Defines the collectives whose names end with SUFFIX, and whose counts have the type COUNT.
 #define TUTTI_COLLECTIVES(SUFFIX, COUNT)                                                                    \
   TUTTI_API int MPI_Allreduce##SUFFIX(const void* in, void* out, COUNT count, MPI_Datatype type, MPI_Op op, \
                                       MPI_Comm comm) {                                                      \
-    return allreduce(PMPI_Allreduce##SUFFIX, in, out, count, type, op, comm);                               \
+    return allreduce(TUTTI_LAZY(PMPI_Allreduce##SUFFIX), in, out, count, type, op, comm);                   \
   }                                                                                                         \
   TUTTI_API int MPI_Reduce##SUFFIX(const void* in, void* out, COUNT count, MPI_Datatype type, MPI_Op op,    \
                                    int root, MPI_Comm comm) {                                               \
-    return reduce(PMPI_Reduce##SUFFIX, in, out, count, type, op, root, comm);                               \
+    return reduce(TUTTI_LAZY(PMPI_Reduce##SUFFIX), in, out, count, type, op, root, comm);                   \
   }                                                                                                         \
   TUTTI_API int MPI_Reduce_scatter_block##SUFFIX(const void* in, void* out, COUNT count, MPI_Datatype type, \
                                                  MPI_Op op, MPI_Comm comm) {                                \
-    return reduce_scatter_block(PMPI_Reduce_scatter_block##SUFFIX, in, out, count, type, op, comm);         \
+    return reduce_scatter_block(TUTTI_LAZY(PMPI_Reduce_scatter_block##SUFFIX), in, out, count, type, op,    \
+                                comm);                                                                      \
   }                                                                                                         \
   TUTTI_API int MPI_Reduce_scatter##SUFFIX(const void* in, void* out, const COUNT counts[],                 \
                                            MPI_Datatype type, MPI_Op op, MPI_Comm comm) {                   \
-    return reduce_scatter(PMPI_Reduce_scatter##SUFFIX, in, out, counts, type, op, comm);                    \
+    return reduce_scatter(TUTTI_LAZY(PMPI_Reduce_scatter##SUFFIX), in, out, counts, type, op, comm);        \
   }                                                                                                         \
   TUTTI_API int MPI_Allgather##SUFFIX(const void* in, COUNT in_count, MPI_Datatype in_type, void* out,      \
                                       COUNT out_count, MPI_Datatype out_type, MPI_Comm comm) {              \
-    return exchange(Function::allgather, PMPI_Allgather##SUFFIX, in, in_count, in_type, out, out_count,     \
-                    out_type, comm);                                                                        \
+    return exchange(Function::allgather, TUTTI_LAZY(PMPI_Allgather##SUFFIX), in, in_count, in_type, out,    \
+                    out_count, out_type, comm);                                                             \
   }                                                                                                         \
   TUTTI_API int MPI_Alltoall##SUFFIX(const void* in, COUNT in_count, MPI_Datatype in_type, void* out,       \
                                      COUNT out_count, MPI_Datatype out_type, MPI_Comm comm) {               \
-    return exchange(Function::alltoall, PMPI_Alltoall##SUFFIX, in, in_count, in_type, out, out_count,       \
-                    out_type, comm);                                                                        \
+    return exchange(Function::alltoall, TUTTI_LAZY(PMPI_Alltoall##SUFFIX), in, in_count, in_type, out,      \
+                    out_count, out_type, comm);                                                             \
   }
 
 TUTTI_COLLECTIVES(, int)
@@ -211,4 +202,3 @@ TUTTI_COLLECTIVES(_c, MPI_Count)
 #endif
 
 }  // extern "C"
-// NOLINTEND(readability-identifier-naming, readability-inconsistent-declaration-parameter-name)

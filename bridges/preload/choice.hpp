@@ -17,9 +17,9 @@ inline constexpr std::array<std::string_view, 6> function_names{
     "MPI_Allgather", "MPI_Alltoall", "MPI_Barrier"};
 
 /// That tutti takes a call, or else why it goes to MPI.
-enum class Verdict : std::uint8_t { taken, arguments, size, network, communicator, seldom, gpu, off };
+enum class Verdict : std::uint8_t { taken, arguments, size, network, communicator, seldom, gpu, off, failed };
 
-inline constexpr std::array<std::string_view, 8> verdict_texts{
+inline constexpr std::array<std::string_view, 9> verdict_texts{
     "taken",
     "passed on because of their type, reduction or other arguments",
     "passed on because MPI is as fast at their size",
@@ -27,17 +27,11 @@ inline constexpr std::array<std::string_view, 8> verdict_texts{
     "passed on because their communicator has one rank, two groups or several jobs",
     "passed on because their communicator is not used enough",
     "passed on because a rank could pass GPU memory",
-    "passed on because the library is off"};
-
-/// Where the ranks of a communicator are.
-enum class Placement : std::uint8_t {
-  one_node,
-  tcp,  ///< on several nodes, which tutti connects without MPI and without encryption
-  other_network
-};
+    "passed on because the library is off",
+    "passed on because tutti could not start"};
 
 /// Whether tutti is faster than MPI; see docs/results.md. `bytes` is the size of the larger buffer.
-constexpr Verdict verdict_on(Function function, std::size_t bytes, Placement placement) {
+constexpr Verdict verdict_on(Function function, std::size_t bytes, bool has_several_nodes) {
   // MPI lets all ranks but the root return from a shorter reduce at once, whereas tutti's ranks would wait.
   constexpr std::size_t shortest_reduce = std::size_t{256} << 10U;
   // Above this size, both libraries mostly copy.
@@ -46,13 +40,11 @@ constexpr Verdict verdict_on(Function function, std::size_t bytes, Placement pla
   if ((bytes == 0 && function != Function::barrier) || (copies && bytes > longest_copy) ||
       (function == Function::reduce && bytes < shortest_reduce))
     return Verdict::size;
-  if (placement == Placement::one_node) return Verdict::taken;
-  return placement == Placement::tcp && !copies && function != Function::barrier ? Verdict::taken
-                                                                                 : Verdict::network;
+  return has_several_nodes && (copies || function == Function::barrier) ? Verdict::network : Verdict::taken;
 }
 
 /// Setting tutti up for a communicator takes as long as some thousand short calls. A process does that at the
-/// first call for MPI_COMM_WORLD and for so many other communicators in its life.
+/// first call for MPI_COMM_WORLD and for so many other communicators within its node.
 inline constexpr unsigned free_setups = 4;
 /// A further communicator must first have calls of this total weight.
 inline constexpr std::size_t weight_of_setup = 8192;

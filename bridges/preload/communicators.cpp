@@ -4,8 +4,9 @@
 #include <array>
 #include <atomic>
 #include <cstdint>
-#include <memory>
+#include <exception>
 #include <mutex>
+#include <string>
 #include <utility>
 #include <vector>
 
@@ -33,6 +34,9 @@ Setups& setups() {
 constinit std::atomic<std::uint64_t> epoch = 1;
 constinit std::atomic<bool> has_ended = false;
 constinit std::atomic<bool> has_other_jobs = false;
+/// What earlier setups have found, so that further ones need not repeat it.
+constinit std::atomic<bool> has_unsuitable_network = false;
+constinit std::atomic<bool> has_failed = false;
 
 /// A thread's latest result of Counterpart::of(). Asking MPI would take a tenth of a short call.
 struct Latest {
@@ -74,19 +78,34 @@ bool has_processes_of_other_jobs(MPI_Comm comm) {
   return count > 0;
 }
 
-/// The reasons against a setup, as bits of a vote.
-constexpr unsigned is_off = 1;
-constexpr unsigned has_gpu = 2;
-constexpr unsigned is_too_costly = 4;
+/// What a rank contributes to a decision on a setup. A vote combines the ballots by a bitwise or.
+struct Ballot {
+  std::uint64_t is_off = 0;
+  std::uint64_t has_gpu = 0;
+  std::uint64_t has_failed = 0;
+  std::uint64_t has_unsuitable_network = 0;
+  std::uint64_t is_full = 0;
+  std::uint64_t lacks_free_setup = 0;
+  std::uint64_t node = hash_of_node();
+  std::uint64_t inverted_node = ~hash_of_node();
 
-/// Returns the objections of all ranks. A rank without this library is in the program's blocking collective
+  bool has_several_nodes() const { return (node & inverted_node) != 0; }
+};
+
+/// Whether the nodes use an IP network, on which tutti is faster unless it encrypts. Whether it then sends by
+/// TCP or through MPI depends on a measurement, which must not decide who adds the numbers.
+bool is_suitable(const NetworkInfo& network) {
+  return !network.interface.empty() && !network.address.empty() && !network.transport.ends_with("TLS");
+}
+
+/// Combines the ballots of all ranks. A rank without this library is in the program's blocking collective
 /// meanwhile. MPI never matches that with a nonblocking one, so such a job hangs instead of getting a wrong
 /// result, and the warning names the cause.
-unsigned vote(MPI_Comm comm, unsigned objections) {
+Ballot vote(MPI_Comm comm, Ballot ballot) {
   constexpr double seconds_before_warning = 20;
   static std::atomic<bool> has_warned = false;
   MPI_Request request = MPI_REQUEST_NULL;
-  int code = PMPI_Iallreduce(MPI_IN_PLACE, &objections, 1, MPI_UNSIGNED, MPI_BOR, comm, &request);
+  int code = PMPI_Iallreduce(MPI_IN_PLACE, &ballot, sizeof ballot, MPI_BYTE, MPI_BOR, comm, &request);
   const double begin = PMPI_Wtime();
   for (int is_done = 0; code == MPI_SUCCESS && is_done == 0;) {
     code = PMPI_Test(&request, &is_done, MPI_STATUS_IGNORE);
@@ -98,7 +117,7 @@ unsigned vote(MPI_Comm comm, unsigned objections) {
   }
   if (code != MPI_SUCCESS)
     throw Error("MPI_Iallreduce has failed while the ranks decided whether to use tutti");
-  return objections;
+  return ballot;
 }
 
 }  // namespace
@@ -107,7 +126,6 @@ Counterpart& Counterpart::of(MPI_Comm comm) {
   const std::uint64_t now = epoch.load(std::memory_order_acquire);
   if (latest.comm == comm && latest.epoch == now) [[likely]]
     return *latest.counterpart;
-  check_process();
   static auto* const none = new Counterpart(Verdict::arguments);
   int is_running = 0;
   PMPI_Initialized(&is_running);
@@ -160,39 +178,63 @@ Communicator* Counterpart::choose(Function function, std::optional<std::size_t> 
 Verdict Counterpart::decide(Function function, std::optional<std::size_t> bytes) {
   if (refusal_) return *refusal_;
   if (!bytes) return Verdict::arguments;
-  const Verdict verdict = verdict_on(function, *bytes, placement_);
+  const Verdict verdict = verdict_on(function, *bytes, has_several_nodes_);
   if (engine_ || verdict != Verdict::taken) return verdict;
-  set_up_if_worthwhile(*bytes);
-  return engine_ ? verdict_on(function, *bytes, placement_) : refusal_.value_or(Verdict::seldom);
+  set_up_if_worthwhile(function, *bytes);
+  const Verdict informed = refusal_.value_or(verdict_on(function, *bytes, has_several_nodes_));
+  return informed == Verdict::taken && !engine_ ? Verdict::seldom : informed;
 }
 
 /// Counts decide, and no clock, so a program gets the same sums in every run.
-void Counterpart::set_up_if_worthwhile(std::size_t bytes) {
+void Counterpart::set_up_if_worthwhile(Function function, std::size_t bytes) {
   weight_ += weight_of(bytes);
   if (weight_ < next_vote_) return;
+  Ballot own{.is_off = !is_enabled(),
+             .has_gpu = may_have_gpu_memory(),
+             .has_failed = has_failed,
+             .has_unsuitable_network = has_unsuitable_network};
+  {
+    const std::scoped_lock lock(setups().mutex);
+    own.is_full = setups().open.size() >= max_setups;
+    own.lacks_free_setup = setups().free_left == 0;
+  }
+  const Ballot all = vote(comm_, own);
+  has_several_nodes_ = all.has_several_nodes();
+  if (has_several_nodes_ && all.has_unsuitable_network != 0) refusal_ = Verdict::network;
+  if (all.has_failed != 0) refusal_ = Verdict::failed;
+  if (all.has_gpu != 0) refusal_ = Verdict::gpu;
+  if (all.is_off != 0) refusal_ = Verdict::off;
+  if (refusal_ || verdict_on(function, bytes, has_several_nodes_) != Verdict::taken) return;
   next_vote_ = std::max(weight_of_setup, 2 * weight_);
   const bool is_due = comm_ == MPI_COMM_WORLD || weight_ >= weight_of_setup;
-  const bool is_affordable = [&] {
-    const std::scoped_lock lock(setups().mutex);
-    return setups().open.size() < max_setups && (is_due || setups().free_left > 0);
-  }();
-  const unsigned objections =
-      vote(comm_, (is_enabled() ? 0 : is_off) | (may_have_gpu_memory() ? has_gpu : 0) |
-                      (is_affordable ? 0 : is_too_costly));
-  if ((objections & has_gpu) != 0) refusal_ = Verdict::gpu;
-  if ((objections & is_off) != 0) refusal_ = Verdict::off;
-  if (objections != 0) return;
-  Communicator engine = from_mpi(comm_);
-  if (engine.node_count() > 1)
-    placement_ = engine.network().transport == "TCP" ? Placement::tcp : Placement::other_network;
-  const std::scoped_lock lock(setups().mutex);
-  if (!is_due && setups().free_left > 0) --setups().free_left;
-  if (placement_ == Placement::other_network) {
-    refusal_ = Verdict::network;
-    return;
+  if (all.is_full == 0 && (is_due || (all.lacks_free_setup == 0 && !has_several_nodes_))) set_up(!is_due);
+}
+
+/// A program that has worked without tutti continues without it if the setup fails, as for lack of a port.
+void Counterpart::set_up(bool is_free) {
+  std::optional<Communicator> engine;
+  Ballot own;
+  try {
+    engine = from_mpi(comm_);
+    has_several_nodes_ = engine->node_count() > 1;
+    own.has_unsuitable_network = has_several_nodes_ && !is_suitable(engine->network());
+  } catch (const std::exception& error) {
+    own.has_failed = 1;
+    print_warning(std::string("this and all further communicators stay with MPI: ") + error.what());
   }
-  engine_ = std::move(engine);
-  setups().open.push_back(this);
+  const Ballot all = vote(comm_, own);
+  if (all.has_failed != 0) {
+    has_failed = true;
+    refusal_ = Verdict::failed;
+  } else if (all.has_unsuitable_network != 0) {
+    has_unsuitable_network = true;
+    refusal_ = Verdict::network;
+  } else {
+    engine_ = std::move(engine);
+    const std::scoped_lock lock(setups().mutex);
+    setups().open.push_back(this);
+    if (is_free && setups().free_left > 0) --setups().free_left;
+  }
 }
 
 }  // namespace tutti::preload

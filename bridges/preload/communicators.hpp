@@ -36,20 +36,21 @@ class Counterpart {
   std::size_t size() const { return size_; }
 
   /// Returns tutti's communicator if it takes the call, and otherwise null. `bytes` is empty if tutti cannot
-  /// take these arguments. Collective, since it may set tutti up. Throws Error if that fails.
+  /// take these arguments. Collective, since it may set tutti up.
   Communicator* choose(Function function, std::optional<std::size_t> bytes);
 
  private:
   Verdict decide(Function function, std::optional<std::size_t> bytes);
-  void set_up_if_worthwhile(std::size_t bytes);
+  void set_up_if_worthwhile(Function function, std::size_t bytes);
+  void set_up(bool is_free);
 
   MPI_Comm comm_ = MPI_COMM_NULL;
   std::size_t size_ = 0;
   std::optional<Verdict> refusal_;  ///< why all calls go to MPI
   std::optional<Communicator> engine_;
-  Placement placement_ = Placement::one_node;  ///< assumed until `engine_` exists
-  std::size_t weight_ = 0;                     ///< of the calls that tutti would have taken so far
-  std::size_t next_vote_ = 0;                  ///< the weight at which the ranks consider a setup again
+  bool has_several_nodes_ = false;  ///< known from the first vote on
+  std::size_t weight_ = 0;          ///< of the calls that tutti would have taken so far
+  std::size_t next_vote_ = 0;       ///< the weight at which the ranks consider a setup again
 };
 
 }  // namespace tutti::preload

@@ -17,7 +17,7 @@
 #include "base/host.hpp"
 #include "base/log.hpp"
 #include "base/options.hpp"
-#include "bootstrap/mpi_library.hpp"
+#include "base/random.hpp"
 #include "tutti/error.hpp"
 #include "tutti/option_parser.hpp"
 
@@ -32,17 +32,6 @@ struct Settings {
 constinit std::array<std::array<std::atomic<std::uint64_t>, verdict_texts.size()>, function_names.size()>
     counts{};
 
-void require_own_mpi_library() {
-  const auto library = bootstrap::loaded_mpi_library();
-  if (!library || (library->family != nullptr && library->family->flavour == std::string_view(TUTTI_FLAVOUR)))
-    return;
-  throw InvalidArgument(fmt::format("libtutti_preload_{}.so does not fit this program's MPI library, {}; {}",
-                                    TUTTI_FLAVOUR, library->description,
-                                    library->family != nullptr
-                                        ? fmt::format("use libtutti_preload_{}.so", library->family->flavour)
-                                        : "run the program without it"));
-}
-
 bool read_switch(const char* name, bool fallback) {
   const std::string value = base::environment(name).value_or("");
   return value.empty() ? fallback : OptionParser("environment", {{name, value}}).flag(name, fallback);
@@ -51,7 +40,6 @@ bool read_switch(const char* name, bool fallback) {
 const Settings& settings() {
   static const Settings instance = [] {
     try {
-      require_own_mpi_library();
       return Settings{read_switch("TUTTI_PRELOAD", true), read_switch("TUTTI_PRELOAD_REPORT", false)};
     } catch (const InvalidArgument& error) {
       print_error(error.what());
@@ -68,12 +56,13 @@ void print(base::Level level, std::string_view text) {
 
 }  // namespace
 
-void check_process() {
-  settings();
-}
-
 bool is_enabled() {
   return settings().is_enabled;
+}
+
+std::uint64_t hash_of_node() {
+  static const std::uint64_t hash = base::hash_string(base::host_name());
+  return hash;
 }
 
 /// A program may load its GPU runtime at any time, so the devices of the node count: NVIDIA's, AMD's, and

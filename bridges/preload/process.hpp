@@ -1,5 +1,6 @@
 #pragma once
 
+#include <cstdint>
 #include <string_view>
 
 #include "choice.hpp"
@@ -7,12 +8,10 @@
 /// What the library knows about this process: its settings, its GPUs, and the counts for the report.
 namespace tutti::preload {
 
-/// Reads the settings, and checks that the program has the MPI library for which this file was compiled.
-/// Otherwise it prints the reason and ends the process. Only the first call does anything.
-void check_process();
-
-/// The value of TUTTI_PRELOAD.
+/// The value of TUTTI_PRELOAD. If a setting is invalid, the first call of this file ends the process.
 bool is_enabled();
+
+std::uint64_t hash_of_node();
 
 /// Whether this process has a GPU, or may get one later.
 bool may_have_gpu_memory();

@@ -1,6 +1,7 @@
 """An unchanged MPI program with the library of bridges/preload."""
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,9 @@ LONG = pytest.mark.long("mpi")
 FUNCTIONS = "Allreduce Reduce Reduce_scatter Allgather Alltoall Barrier".split()
 
 
-def preloading(library, *before):
+def preloading(*before):
     """Returns the words that start a program with the library, and with a report."""
-    files = [*before, BUILD / f"libtutti_preload_{library}.so"]
+    files = [*before, BUILD / "libtutti_preload.so"]
     return ["env", f"LD_PRELOAD={':'.join(map(str, files))}", "TUTTI_PRELOAD_REPORT=on"]
 
 
@@ -28,14 +29,14 @@ def taken(report):
 )
 def test_the_results_are_those_of_mpi(library, ranks):
     compile_with(library, "unchanged", link=None)
-    output = run(*mpirun(ranks, library), *preloading(library), "./unchanged", "calls")
+    output = run(*mpirun(ranks, library), *preloading(), "./unchanged", "calls")
     assert all(taken(output).values())
     reasons = ["Allreduce.* their type", "Alltoall.* at their size", "Barrier.* has one rank"]
     assert_lines(output, once=reasons, never=["warning", "error"])
 
 
 def test_a_program_can_link_the_library():
-    compile_with("openmpi", "unchanged", link="tutti_preload_openmpi")
+    compile_with("openmpi", "unchanged", link="tutti_preload")
     output = run(*mpirun(2, "openmpi"), "./unchanged", 1, env={"TUTTI_PRELOAD_REPORT": "on"})
     assert taken(output)["Allgather"] == 9000
 
@@ -43,7 +44,7 @@ def test_a_program_can_link_the_library():
 @pytest.mark.parametrize(("library", "times"), [("openmpi", 100), pytest.param("mpich", 2100, marks=LONG)])
 def test_only_the_first_and_the_busy_communicators_are_set_up(library, times):
     compile_with(library, "unchanged", link=None)
-    output = run(*mpirun(2, library), *preloading(library), "./unchanged", times)
+    output = run(*mpirun(2, library), *preloading(), "./unchanged", times)
     # The first four make three calls each, and the last one is set up in its call 8,192 of 9,000.
     assert taken(output)["Allgather"] == 4 * 3 + 809
 
@@ -53,36 +54,52 @@ def test_one_rank_decides_for_all(reason):
     compile_with("openmpi", "unchanged", link=None)
     Path("driver.c").write_text("int driver;\n")
     run(CONFIG.cc, "-shared", "-Wl,-soname,libcuda.so.1", "driver.c", "-o", "driver.so")
-    second = preloading("openmpi", "./driver.so")
+    second = preloading("./driver.so")
     if reason == "is off":
-        second = [*preloading("openmpi"), "TUTTI_PRELOAD=off"]
+        second = [*preloading(), "TUTTI_PRELOAD=off"]
     program = ["./unchanged", "calls"]
-    output = run(*mpirun(1, "openmpi"), *preloading("openmpi"), *program, ":", "-n", 1, *second, *program)
+    output = run(*mpirun(1, "openmpi"), *preloading(), *program, ":", "-n", 1, *second, *program)
     assert not any(taken(output).values())
     assert_line(f"Allreduce.*{reason}", output)
 
 
 def test_a_failed_call_reaches_the_error_handler():
     compile_with("openmpi", "unchanged", link=None)
-    result = execute(*mpirun(2, "openmpi"), *preloading("openmpi"), "./unchanged", "mismatch")
+    result = execute(*mpirun(2, "openmpi"), *preloading(), "./unchanged", "mismatch")
     assert result.returncode != 0
     assert_line("tutti .* error: .*allreduce", result.stderr)
 
 
-def test_the_library_for_another_mpi_is_refused():
-    mpirun(1, "mpich")
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+def test_the_program_may_load_mpi_later_and_privately(library):
+    compile_with(library, "unchanged", link=None)
+    run(f"mpicc.{library}", "-shared", "-fPIC", Path(__file__).with_name("unchanged.c"), "-o", "plugin.so")
+    code = "import ctypes as C; C.CDLL('./plugin.so').main(2, (C.c_char_p * 3)(b'plugin', b'1'))"
+    output = run(*mpirun(2, library), *preloading(), sys.executable, "-c", code)
+    assert taken(output)["Allgather"] == 9000
+    assert "libmpi" not in run(*preloading(), "cat", "/proc/self/maps")
+
+
+def test_a_failed_setup_leaves_the_calls_to_mpi():
     compile_with("openmpi", "unchanged", link=None)
-    assert "use libtutti_preload_openmpi.so" in run(*preloading("mpich"), "./unchanged", 1, status=1)
+    output = run(*mpirun(2, "openmpi"), *preloading(), "TUTTI_PORTS=29741-29741", "./unchanged", "calls")
+    assert not any(taken(output).values())
+    assert_lines(output, once=["Allreduce.*could not start"], some=["stay with MPI.*TUTTI_PORTS"])
+
+
+def test_habits_that_mpi_tolerates_and_a_wait_without_sleep():
+    compile_with("openmpi", "unchanged", link=None)
+    counts = taken(run(*mpirun(2, "openmpi"), *preloading(), "./unchanged", "habits"))
+    assert counts["Allgather"] == counts["Reduce_scatter"] == 1
 
 
 @pytest.mark.root
 @pytest.mark.long("networks")
 def test_reductions_are_taken_between_nodes(hosts, folder):
     compile_with("openmpi", "unchanged", link=None)
-    job = hosts.start_mpirun(*preloading("openmpi"), folder / "unchanged", "calls", places=(1, 1, 2))
+    job = hosts.start_mpirun(*preloading(), folder / "unchanged", "calls", places=(1, 1, 2))
     assert job.status(120) == 0, job.output
-    # tutti keeps MPI between the nodes if it measures that TCP is slower.
     counts = taken(job.output)
-    assert len({bool(counts[name]) for name in FUNCTIONS[:3]}) == 1
+    assert all(counts[name] for name in FUNCTIONS[:3])
     assert not any(counts[name] for name in FUNCTIONS[3:])
     assert_line("Barrier.*between these nodes", job.output)

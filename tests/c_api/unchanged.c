@@ -1,9 +1,13 @@
 // A program that knows nothing of tutti. It compares each collective with its PMPI form, which the preloaded
 // library cannot take. The argument selects a check.
+#define _GNU_SOURCE
 #include <mpi.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
+#include <unistd.h>
 
 static int rank;
 static int ranks;
@@ -183,12 +187,40 @@ static void check_many(int times) {
   }
 }
 
+static void* use_overlapping_buffers(void* unused) {
+  int values[max_ranks] = {rank + 1};
+  MPI_Allgather(values, 1, MPI_INT, values, 1, MPI_INT, MPI_COMM_WORLD);
+  REQUIRE(values[0] == 1 && values[ranks - 1] == ranks);
+  MPI_Reduce_scatter_block(values, values, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
+  REQUIRE(values[0] == ranks * (rank + 1));
+  return unused;
+}
+
+static long sleeps(void) {
+  struct rusage usage;
+  getrusage(RUSAGE_THREAD, &usage);
+  return usage.ru_nvcsw;
+}
+
+static void check_habits(void) {
+  pthread_t other;
+  pthread_create(&other, NULL, use_overlapping_buffers, NULL);
+  pthread_join(other, NULL);
+  // A sleeping rank would hold up the messages that others send to it.
+  const long before = sleeps();
+  if (rank == 1) usleep(200000);
+  MPI_Barrier(MPI_COMM_WORLD);
+  REQUIRE(sleeps() - before < 20);
+}
+
 int main(int argc, char* argv[]) {
   MPI_Init(&argc, &argv);
   MPI_Comm_rank(MPI_COMM_WORLD, &rank);
   MPI_Comm_size(MPI_COMM_WORLD, &ranks);
   if (strcmp(argv[1], "calls") == 0)
     check_calls();
+  else if (strcmp(argv[1], "habits") == 0)
+    check_habits();
   else if (strcmp(argv[1], "mismatch") == 0)
     MPI_Allreduce(in, ours, 1 + rank, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
   else

@@ -34,7 +34,7 @@ cat >barrier.c <<'TEXT'
 int main(void) { return MPI_Init(0, 0) || MPI_Barrier(MPI_COMM_WORLD) || MPI_Finalize(); }
 TEXT
 mpicc barrier.c -o barrier
-run-mpi 2 env LD_PRELOAD=libtutti_preload_openmpi.so TUTTI_PRELOAD_REPORT=on ./barrier 2>&1 | grep 'MPI_Barrier: 1 taken'
+run-mpi 2 env LD_PRELOAD=libtutti_preload.so TUTTI_PRELOAD_REPORT=on ./barrier 2>&1 | grep 'MPI_Barrier: 1 taken'
 
 tutti train --ranks 2 --epochs 2 --output-dir run | grep 'bit-identical on 2 ranks'
 tutti report run

@@ -70,6 +70,10 @@ bool Backoff::wait_once(const std::function<void(Seconds)>& sleep) {
     return true;
   }
   const Seconds duration = next_sleep();
+  if (duration == Seconds(0)) {  // the limits allow no sleep
+    std::this_thread::yield();
+    return true;
+  }
   sleep ? sleep(duration) : std::this_thread::sleep_for(duration);
   sleep_ = std::min(duration * 2, limits_.longest_sleep);
   return true;

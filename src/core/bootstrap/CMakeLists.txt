@@ -13,4 +13,5 @@ foreach(flavour IN LISTS TUTTI_MPI_FLAVOURS)
                         MINSIZEREL_POSTFIX "" LIBRARY_OUTPUT_DIRECTORY $<1:${PROJECT_BINARY_DIR}> DEFINE_SYMBOL "")
   target_link_libraries(${module} PRIVATE tutti_bootstrap tutti_warnings ${TUTTI_MPI_TARGET_${flavour}})
   target_link_options(${module} PRIVATE -Wl,--exclude-libs,ALL)  # export only tutti_start_mpi()
+  target_link_options(${module} PRIVATE -Wl,--as-needed)  # Open MPI 5 lacks the C++ bindings that version 4 would add
 endforeach()

@@ -179,8 +179,8 @@ class MpiJob final : public Job {
     MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_APPNUM, static_cast<void*>(&application), &flag);
     is_singleton_ =
         size_ == 1 && (flag == 0 || *application < 0 || base::environment("OMPI_MCA_ess") == "singleton");
-    require_allowed_thread();
     if (options.is_session) {
+      require_allowed_thread();
       claim();
       ignore_broken_pipes();
     }
@@ -503,7 +503,7 @@ class MpiJob final : public Job {
     MPI_Is_thread_main(&main_thread);
     base::require(level_ > ThreadLevel::funneled || main_thread != 0,
                   "MPI was initialized at thread level {}: "
-                  "only the thread that initialized it may create a tutti::Session or call tutti::from_mpi()",
+                  "only the thread that initialized it may create a tutti::Session",
                   name_of(level_));
   }
 

@@ -1,12 +1,14 @@
 #pragma once
 
 #include <dlfcn.h>
+#include <link.h>
 
 #include <algorithm>
 #include <array>
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "tutti/launcher.hpp"
 
@@ -32,8 +34,24 @@ struct MpiLibrary {
   std::string description;            ///< its path, and what else is known about it
 };
 
+/// If the process has already loaded libmpi, makes its symbols global (RTLD_GLOBAL). Python loads mpi4py with
+/// RTLD_LOCAL, which hides them, and tutti could then end up with a second MPI library.
+inline void expose_loaded_library() {
+  std::vector<std::string> paths;
+  dl_iterate_phdr(
+      [](dl_phdr_info* object, std::size_t, void* found) {
+        const std::string_view path = object->dlpi_name;
+        if (path.substr(path.rfind('/') + 1).starts_with("libmpi"))
+          static_cast<std::vector<std::string>*>(found)->emplace_back(path);
+        return 0;
+      },
+      &paths);
+  for (const std::string& path : paths) dlopen(path.c_str(), RTLD_LAZY | RTLD_NOLOAD | RTLD_GLOBAL);
+}
+
 /// Returns the library to which the dynamic linker binds calls of MPI, if the process has loaded one.
 inline std::optional<MpiLibrary> loaded_mpi_library() {
+  expose_loaded_library();
   // Profilers define the names without the prefix P, and stubs for serial programs only those.
   const void* function = dlsym(RTLD_DEFAULT, "PMPI_Initialized");
   if (function == nullptr) function = dlsym(RTLD_DEFAULT, "MPI_Initialized");

@@ -1,11 +1,8 @@
 #include <dlfcn.h>
-#include <link.h>
 
 #include <algorithm>
 #include <functional>
 #include <string>
-#include <string_view>
-#include <vector>
 
 #include "base/error.hpp"
 #include "base/launcher.hpp"
@@ -39,23 +36,7 @@ void load(const MpiFamily& family, LoadedModule& module) {
   module.start = reinterpret_cast<Start*>(start);
 }
 
-/// If the process has already loaded libmpi, makes its symbols global (RTLD_GLOBAL). Python loads mpi4py with
-/// RTLD_LOCAL, which hides them, and tutti could then end up with a second MPI library.
-void expose_loaded_library() {
-  std::vector<std::string> paths;
-  dl_iterate_phdr(
-      [](dl_phdr_info* object, std::size_t, void* found) {
-        const std::string_view path = object->dlpi_name;
-        if (path.substr(path.rfind('/') + 1).starts_with("libmpi"))
-          static_cast<std::vector<std::string>*>(found)->emplace_back(path);
-        return 0;
-      },
-      &paths);
-  for (const std::string& path : paths) dlopen(path.c_str(), RTLD_LAZY | RTLD_NOLOAD | RTLD_GLOBAL);
-}
-
 LoadedModule find_module() {
-  expose_loaded_library();
   const Launcher::Kind launcher = find_launcher().kind;
   LoadedModule module;
   const auto load_first = [&](const auto& fits) {

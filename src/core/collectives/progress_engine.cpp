@@ -38,6 +38,9 @@ constexpr Seconds sleep_beside_gpu{50e-6};
 /// Checking the ranks of a node takes a system call, so ordinary short waits skip it.
 constexpr std::uint32_t sleeps_before_check = 2;
 
+/// If the limits allow no sleep, so many yields lie between two checks of the other ranks.
+constexpr std::uint32_t yields_for_a_sleep = 512;
+
 /// How long the background thread sleeps when another thread has advanced the operations.
 constexpr Seconds pause_beside_caller{100e-6};
 
@@ -363,8 +366,13 @@ void ProgressEngine::run_without_lock(Operation& operation, const TimeLimit& lim
       backoff.wait_once();
       return;
     }
-    operation.sleep(longest_sleep);
     const std::uint32_t sleeps = idle.passes - limits_.yields;
+    if (limits_.longest_sleep > Seconds(0)) {
+      operation.sleep(longest_sleep);
+    } else {
+      std::this_thread::yield();
+      if (sleeps % yields_for_a_sleep != 1) return;
+    }
     const Seconds now = clock_.now();
     if (sleeps == 1) idle.since = now;
     if (limit.monitor != nullptr) update(*limit.monitor);
@@ -501,7 +509,7 @@ void ProgressEngine::wake_thread(std::shared_ptr<AsyncOperation> for_inbox) {
 /// another rank.
 void ProgressEngine::run_thread() {
   base::mark_library_thread();
-  base::Backoff backoff(limits_);
+  base::Backoff backoff({.spins = limits_.spins, .yields = limits_.yields});  // this thread may always sleep
   int idle_dozes = 0;
   bool doze_has_expired = false;
   for (std::uint64_t own_last_pass = 0; !stop_;) {

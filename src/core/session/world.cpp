@@ -316,7 +316,10 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   runtime->log = log;
   if (job.rank() == 0 && !options.session.shares_mpi)
     runtime->on_async_call = warning_of_no_overlap(job, log);
-  if (job.thread_level() <= ThreadLevel::funneled) runtime->only_thread = std::this_thread::get_id();
+  // MPI libraries tolerate calls from another thread, and programs that tutti joins later may rely on that.
+  const bool is_borrowed = options.owner != nullptr;
+  if (job.thread_level() <= ThreadLevel::funneled && !is_borrowed)
+    runtime->only_thread = std::this_thread::get_id();
   runtime->processors = job.processors_on_node();
   const base::CoreLimits cores{.of_rank = base::usable_processors(),
                                .of_node = runtime->processors,
@@ -332,6 +335,8 @@ std::shared_ptr<collectives::Runtime> make_runtime(const bootstrap::Job& job, co
   auto limits =
       base::BackoffLimits::for_load(static_cast<unsigned>(job.ranks_on_node()), runtime->processors);
   if (!job.has_one_node()) limits.spins = std::min(limits.spins, uses_fabric ? fabric_spins : 0);
+  // Messages of the program cannot wake a sleeping rank. So it keeps polling, as it would in a call of MPI.
+  if (is_borrowed) limits.first_sleep = limits.longest_sleep = Seconds(0);
   runtime->progress = std::make_shared<collectives::ProgressEngine>(limits, select_progress(job).first);
   runtime->network = bootstrap::describe_network(job, network, enclosing);
   runtime->network.hosts = job.host_names();
