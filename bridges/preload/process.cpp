@@ -17,7 +17,7 @@
 #include "base/host.hpp"
 #include "base/log.hpp"
 #include "base/options.hpp"
-#include "base/random.hpp"
+#include "base/settings.hpp"
 #include "tutti/error.hpp"
 #include "tutti/option_parser.hpp"
 
