@@ -22,9 +22,8 @@ foreach(flavour IN LISTS TUTTI_MPI_FLAVOURS)
   set_target_properties(${module} PROPERTIES OUTPUT_NAME tutti-preload-${flavour} DEBUG_POSTFIX "" RELEASE_POSTFIX "" RELWITHDEBINFO_POSTFIX ""
                         MINSIZEREL_POSTFIX "" INSTALL_RPATH $ORIGIN/..)
   target_compile_definitions(${module} PRIVATE OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
-  # The functions of MPI come from the program's library, which may be older and lack some.
+  # The functions of MPI come from the program's library.
   target_link_libraries(${module} PRIVATE tutti tutti_base tutti_warnings $<COMPILE_ONLY:${TUTTI_MPI_TARGET_${flavour}}> ${CMAKE_DL_LIBS})
-  target_link_options(${module} PRIVATE LINKER:-z,lazy)
   add_dependencies(tutti_preload ${module})
   if(TUTTI_INSTALL)
     install(TARGETS ${module} LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR}/tutti)

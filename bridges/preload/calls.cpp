@@ -12,6 +12,7 @@
 
 #include "arguments.hpp"
 #include "communicators.hpp"
+#include "large_counts.hpp"
 #include "process.hpp"
 #include "tutti/communicator.hpp"
 #include "tutti/export.hpp"
@@ -163,42 +164,39 @@ TUTTI_API int MPI_Barrier(MPI_Comm comm) {
       [](tutti::Communicator& engine) { engine.barrier(); }, [&] { return PMPI_Barrier(comm); });
 }
 
-/// The address of a function would have to exist when the module is loaded.
-#define TUTTI_LAZY(FUNCTION) [](auto... arguments) { return FUNCTION(arguments...); }
+#define TUTTI_WITH_INT(FUNCTION) FUNCTION
+#define TUTTI_WITH_COUNT(FUNCTION) large_form(#FUNCTION "_c", FUNCTION)
 
 /// Defines the collectives whose names end with SUFFIX, and whose counts have the type COUNT.
-#define TUTTI_COLLECTIVES(SUFFIX, COUNT)                                                                    \
+#define TUTTI_COLLECTIVES(SUFFIX, COUNT, IN_MPI)                                                            \
   TUTTI_API int MPI_Allreduce##SUFFIX(const void* in, void* out, COUNT count, MPI_Datatype type, MPI_Op op, \
                                       MPI_Comm comm) {                                                      \
-    return allreduce(TUTTI_LAZY(PMPI_Allreduce##SUFFIX), in, out, count, type, op, comm);                   \
+    return allreduce(IN_MPI(PMPI_Allreduce), in, out, count, type, op, comm);                               \
   }                                                                                                         \
   TUTTI_API int MPI_Reduce##SUFFIX(const void* in, void* out, COUNT count, MPI_Datatype type, MPI_Op op,    \
                                    int root, MPI_Comm comm) {                                               \
-    return reduce(TUTTI_LAZY(PMPI_Reduce##SUFFIX), in, out, count, type, op, root, comm);                   \
+    return reduce(IN_MPI(PMPI_Reduce), in, out, count, type, op, root, comm);                               \
   }                                                                                                         \
   TUTTI_API int MPI_Reduce_scatter_block##SUFFIX(const void* in, void* out, COUNT count, MPI_Datatype type, \
                                                  MPI_Op op, MPI_Comm comm) {                                \
-    return reduce_scatter_block(TUTTI_LAZY(PMPI_Reduce_scatter_block##SUFFIX), in, out, count, type, op,    \
-                                comm);                                                                      \
+    return reduce_scatter_block(IN_MPI(PMPI_Reduce_scatter_block), in, out, count, type, op, comm);         \
   }                                                                                                         \
   TUTTI_API int MPI_Reduce_scatter##SUFFIX(const void* in, void* out, const COUNT counts[],                 \
                                            MPI_Datatype type, MPI_Op op, MPI_Comm comm) {                   \
-    return reduce_scatter(TUTTI_LAZY(PMPI_Reduce_scatter##SUFFIX), in, out, counts, type, op, comm);        \
+    return reduce_scatter(IN_MPI(PMPI_Reduce_scatter), in, out, counts, type, op, comm);                    \
   }                                                                                                         \
   TUTTI_API int MPI_Allgather##SUFFIX(const void* in, COUNT in_count, MPI_Datatype in_type, void* out,      \
                                       COUNT out_count, MPI_Datatype out_type, MPI_Comm comm) {              \
-    return exchange(Function::allgather, TUTTI_LAZY(PMPI_Allgather##SUFFIX), in, in_count, in_type, out,    \
-                    out_count, out_type, comm);                                                             \
+    return exchange(Function::allgather, IN_MPI(PMPI_Allgather), in, in_count, in_type, out, out_count,     \
+                    out_type, comm);                                                                        \
   }                                                                                                         \
   TUTTI_API int MPI_Alltoall##SUFFIX(const void* in, COUNT in_count, MPI_Datatype in_type, void* out,       \
                                      COUNT out_count, MPI_Datatype out_type, MPI_Comm comm) {               \
-    return exchange(Function::alltoall, TUTTI_LAZY(PMPI_Alltoall##SUFFIX), in, in_count, in_type, out,      \
-                    out_count, out_type, comm);                                                             \
+    return exchange(Function::alltoall, IN_MPI(PMPI_Alltoall), in, in_count, in_type, out, out_count,       \
+                    out_type, comm);                                                                        \
   }
 
-TUTTI_COLLECTIVES(, int)
-#if MPI_VERSION >= 4
-TUTTI_COLLECTIVES(_c, MPI_Count)
-#endif
+TUTTI_COLLECTIVES(, int, TUTTI_WITH_INT)
+TUTTI_COLLECTIVES(_c, MPI_Count, TUTTI_WITH_COUNT)
 
 }  // extern "C"

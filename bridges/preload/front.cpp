@@ -38,11 +38,7 @@ void* load_module() {
 
 void* find_function(const char* name) {
   static void* const module = load_module();
-  void* const function = dlsym(module, name);
-  if (function == nullptr)
-    exit_with(std::string("the program calls ") + name +
-              ", which was not in the MPI library that tutti was built with");
-  return function;
+  return dlsym(module, name);
 }
 
 template <class... Words>

@@ -17,5 +17,5 @@ def compile_with(library, name, link="tutti_c"):
         *("-Werror", f"-I{ROOT}/include"),
         Path(__file__).with_name(f"{name}.c"),
         *([f"-L{BUILD}", f"-Wl,-rpath,{BUILD}", f"-l{link}"] if link else []),
-        *("-o", name),
+        *("-pthread", "-ldl", "-o", name),
     )

@@ -82,7 +82,7 @@ def test_the_program_may_load_mpi_later_and_privately(library):
 
 def test_a_failed_setup_leaves_the_calls_to_mpi():
     compile_with("openmpi", "unchanged", link=None)
-    output = run(*mpirun(2, "openmpi"), *preloading(), "TUTTI_PORTS=29741-29741", "./unchanged", "calls")
+    output = run(*mpirun(2, "openmpi"), *preloading(), "TUTTI_PORTS=none", "./unchanged", "calls")
     assert not any(taken(output).values())
     assert_lines(output, once=["Allreduce.*could not start"], some=["stay with MPI.*TUTTI_PORTS"])
 

@@ -1,6 +1,7 @@
 // A program that knows nothing of tutti. It compares each collective with its PMPI form, which the preloaded
 // library cannot take. The argument selects a check.
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <mpi.h>
 #include <pthread.h>
 #include <stdio.h>
@@ -105,12 +106,19 @@ static void compare_mixed_calls(int is_in_place) {
   PMPI_Alltoall(from, in_count, in_type, theirs, out_count, out_type, MPI_COMM_WORLD);
   REQUIRE(are_equal(200));
   MPI_Type_free(&strided);
-#if MPI_VERSION >= 4
-  if (rank == 0) MPI_Allreduce_c(from, ours, 5, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
-  if (rank != 0) MPI_Allreduce(from, ours, 5, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
-  PMPI_Allreduce(from, theirs, 5, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
-  REQUIRE(are_equal(200));
-#endif
+  // As mpi4py does, this looks for the functions at run time. The logical operation goes to MPI.
+  int (*scatter_c)(const void*, void*, const MPI_Count*, MPI_Datatype, MPI_Op, MPI_Comm) = NULL;
+  *(void**)&scatter_c = dlsym(RTLD_DEFAULT, "MPI_Reduce_scatter_c");
+  const MPI_Count large_counts[max_ranks] = {2, 3};
+  const int counts[max_ranks] = {2, 3};
+  for (int is_sum = 0; is_sum < 2; ++is_sum) {
+    MPI_Op op = is_sum ? MPI_SUM : MPI_LOR;
+    fill(200);
+    if (rank == 0) scatter_c(from, ours, large_counts, MPI_INT, op, MPI_COMM_WORLD);
+    if (rank != 0) MPI_Reduce_scatter(from, ours, counts, MPI_INT, op, MPI_COMM_WORLD);
+    PMPI_Reduce_scatter(from, theirs, counts, MPI_INT, op, MPI_COMM_WORLD);
+    REQUIRE(are_equal(counts[rank]));
+  }
 }
 
 /// Rank 1 comes to the barrier only after it has a message that rank 0 must still transfer.
