@@ -60,7 +60,9 @@ def test_an_answer_that_will_not_change_ends_the_run(answer, advice):
         assert advice in refusal(store)
 
 
-@pytest.mark.parametrize("answer", [b"HTTP/1.0 503 Service Unavailable\r\n\r\n", b""])
+@pytest.mark.parametrize(
+    "answer", [b"HTTP/1.0 503 Service Unavailable\r\n\r\n", b"HTTP/1.0 499 Canceled\r\n\r\n", b""]
+)
 def test_a_server_that_is_starting_is_asked_again(answer):
     with server_that_answers(answer) as store:
         worker = Background(*train(store))

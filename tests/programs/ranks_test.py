@@ -68,6 +68,21 @@ def test_a_task_of_flux_without_mpi_does_not_train_alone():
     assert "Flux has started this process as rank 0" in run(*TRAIN, "--output-dir", "", env=task, status=2)
 
 
+def test_the_script_of_flux_batch_is_not_a_task_of_pals():
+    left_by_broker = {"FLUX_URI": "local:///broker", "PALS_APID": "77", "PALS_RANKID": "0"}
+    assert_line(r"^ranks +1", run(TUTTI, "info", env=left_by_broker))
+
+
+def test_tasks_of_the_cray_plugin_connect_without_the_mpi_of_cray():
+    def task(rank):
+        of_plugin = {"SLURM_MPI_TYPE": "cray_shasta", "PALS_APID": "7.0", "PMI_JOBID": "7", "PMI_SIZE": "2"}
+        return slurm_variables(rank, [2]) | of_plugin | {"PALS_RANKID": rank, "PMI_RANK": rank}
+
+    other = Background(TUTTI, "info", env=task(1))
+    assert_line(r"^ranks +2", run(TUTTI, "info", env=task(0)))
+    other.finish(0)
+
+
 def test_a_wrong_argument_is_reported_once():
     output = run(*TRAIN, "--ranks", 3, "--data", "missing.csv", "--output-dir", "none", status=2)
     assert sum("missing.csv" in line for line in output.splitlines()) == 1

@@ -103,6 +103,27 @@ def test_group_rank_is_the_number_of_the_node_or_unset(variables, node):
     in_forked_child(body)
 
 
+@pytest.mark.parametrize("rank", range(4))
+@pytest.mark.parametrize("launcher", ["Open MPI 4", "Open MPI 5", "MPICH"])
+def test_lightning_computes_the_rank_of_the_launcher_on_two_nodes(launcher, rank):
+    environments = pytest.importorskip("lightning.fabric.plugins.environments")
+    of_hydra = {"PMI_RANK": rank, "PMI_SIZE": 4, "MPI_LOCALRANKID": rank % 2, "MPI_LOCALNRANKS": 2}
+    of_open_mpi = under_open_mpi(rank, 4, rank % 2, 2, nodes="2" if launcher == "Open MPI 4" else "")
+    variables = of_hydra if launcher == "MPICH" else of_open_mpi
+
+    def body():
+        os.environ.update({name: str(value) for name, value in variables.items()})
+        launch.read_launcher()
+        cluster = environments.LightningEnvironment()
+        assert (cluster.node_rank(), cluster.local_rank()) == divmod(rank, 2)
+        for name in variables:  # as in a batch job that this rank submits
+            del os.environ[name]
+        launch.read_launcher()
+        assert (cluster.node_rank(), cluster.local_rank()) == (0, 0)
+
+    in_forked_child(body)
+
+
 @pytest.mark.parametrize("launcher", ["openmpi", "mpich", "srun"])
 def test_jobs_on_one_node_do_not_mix(launcher):
     all_have_started = PROCESSES.Barrier(4)

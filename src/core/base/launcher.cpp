@@ -345,7 +345,9 @@ std::optional<Launcher> pals() {
   const auto rank = number_in("PALS_RANKID");
   const std::string job = text_in("PALS_APID");
   const bool is_of_slurm = has_value("SLURM_STEP_NUM_TASKS") && (job.empty() || job.contains('.'));
-  if (!rank || is_of_slurm || is_under_prrte()) return std::nullopt;
+  // The script of `flux batch` keeps these variables of Flux's broker, but not those of PMI and PMIx.
+  const bool is_of_flux = has_value("FLUX_URI") && !has_value("PMI_RANK") && !has_value("PMIX_RANK");
+  if (!rank || is_of_slurm || is_of_flux || is_under_prrte()) return std::nullopt;
   return Launcher{.kind = pmix() ? Kind::pmix : Kind::mpich,
                   .name = "PALS",
                   .rank = *rank,

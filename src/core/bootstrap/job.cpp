@@ -1,5 +1,7 @@
 #include "bootstrap/job.hpp"
 
+#include <dlfcn.h>
+
 #include <algorithm>
 #include <array>
 #include <cstring>
@@ -95,6 +97,13 @@ NetworkCost measure_messages(transport::SetupCollectives& ranks, const std::vect
     seconds_per_byte = per_byte(*std::min_element(times.begin() + 1, times.end()), flows);
   }
   return {latency, std::clamp((three - latency) / latency / 2, 0.0, 1.0), seconds_per_byte};
+}
+
+/// Whether the launcher offers only Cray's PMI, and the loaded MPI library is not linked with that. Such a
+/// library would abort, or take each rank for a job of its own.
+bool lacks_cray_pmi(const Launcher& launcher) {
+  return launcher.kind == Launcher::Kind::slurm && base::environment("SLURM_MPI_TYPE") == "cray_shasta" &&
+         dlsym(RTLD_DEFAULT, "PMI_Get_numpes_on_smp") == nullptr;  // an extension by Cray
 }
 
 }  // namespace
@@ -212,9 +221,13 @@ std::unique_ptr<Job> start_job(const StartOptions& options) {
     missing = {.reason = "only one process of each rank can use MPI", .is_unexpected = true};
   } else if (launcher.offers_mpi) {
     const std::string modules = load_mpi_module();
-    if (modules.empty()) return start_mpi(options);
-    missing.reason =
-        "tutti cannot load its MPI library; install that with its headers and build tutti again:" + modules;
+    if (!modules.empty())
+      missing.reason =
+          "tutti cannot load its MPI library; install that with its headers and build tutti again:" + modules;
+    else if (lacks_cray_pmi(launcher))
+      missing.reason = "its plug-in cray_shasta needs Cray's MPI; build tutti again with that library";
+    else
+      return start_mpi(options);
     missing.is_unexpected = true;
   } else {
     missing = base::why_no_mpi(launcher);

@@ -348,8 +348,8 @@ class EtcdStore final : public BuiltInStore {
     const std::string_view body = response.body;
     const std::string problem =
         fmt::format("HTTP status {}: {:.200}", response.status, body.substr(0, body.find_first_of("\r\n")));
-    // A server that is starting or overloaded, or a proxy before it, answers with these.
-    if (response.status == 408 || response.status == 429 ||
+    // A server that is starting, stopping or overloaded, or a proxy before it, answers with these.
+    if (response.status == 408 || response.status == 429 || response.status == 499 ||
         (response.status >= 500 && response.status != 501))
       throw SystemError(problem);
     if (body.contains("CommonName"))

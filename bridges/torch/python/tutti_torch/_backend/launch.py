@@ -90,6 +90,9 @@ def _export(
         "LOCAL_WORLD_SIZE": local_size,
         "GROUP_RANK": node,
     }
+    if node is None and local_size and size % local_size == 0 and launcher.rank % local_size == local_rank:
+        # Lightning computes the rank from this before the job connects, and requires equal nodes.
+        values["NODE_RANK"] = launcher.rank // local_size
     for name, value in values.items():
         if value is not None:
             os.environ.setdefault(name, str(value))
@@ -113,7 +116,7 @@ def _forget_other_job(launcher: engine.Launcher) -> None:
         return
     names = [_JOB_VARIABLE, _STORE_VARIABLE, _SESSION_VARIABLE]
     if (os.environ.get("RANK"), os.environ.get("WORLD_SIZE")) == (rank, size):
-        names += _RANK_VARIABLES
+        names += [*_RANK_VARIABLES, "NODE_RANK"]
     if "MASTER_PORT" in os.environ and _is_left_to_tutti(os.environ["MASTER_PORT"]):
         names += ["MASTER_ADDR", "MASTER_PORT"]
     for name in names:
