@@ -19,7 +19,7 @@ class Narrowing {
   bool has_overflow() const { return has_overflow_; }
 
   template <class Other>
-  Other operator()(Other argument) const {
+  Other operator()(Other argument) {
     return argument;
   }
 
