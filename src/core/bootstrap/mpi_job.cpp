@@ -98,9 +98,10 @@ int initialize(const StartOptions& options) {
   accept_any_pmix_launcher(launcher.kind);
   const base::Log log(base::Level::warning, fmt::format("rank {}, {}", launcher.rank, base::host_name()));
   const base::InheritedRank inherited = base::find_inherited_rank(launcher);
+  // Under a wrapper in Python, every rank is the child of a program, so only a few may warn early.
+  const bool warns_early = inherited.is_from_program && launcher.rank < 4;
   const auto watch = [&log, &inherited,
-                      warning_time =
-                          inherited.is_from_program ? Seconds(10) : start_warning_time(launcher.rank),
+                      warning_time = warns_early ? Seconds(10) : start_warning_time(launcher.rank),
                       timeout = options.arrival_timeout](const std::future<void>& has_returned) {
     const auto is_late = [&](Seconds time) {
       return has_returned.wait_for(time) == std::future_status::timeout;
