@@ -31,8 +31,6 @@ constexpr std::string_view ignore_none = "none";
 
 /// Each category costs a feature, and beyond this number the strings are more likely dates or identifiers.
 constexpr std::size_t max_detected_categories = 100;
-/// The same for a column that has mostly numbers, such as 0, 1, 2 and 3+.
-constexpr std::size_t max_numeric_categories = 20;
 
 /// Splits the name of a column into lower-case words: "customerID" and "Customer id" have the same two.
 std::vector<std::string> split_name(const std::string& name) {
@@ -69,7 +67,7 @@ struct ColumnProfile {
   std::size_t numbers = 0;
   std::size_t strings = 0;
   std::size_t distinct = 0;  ///< among numbers and strings
-  std::size_t distinct_strings = 0;
+  std::size_t distinct_numbers = 0;
   bool natural = true;  ///< whether all numbers are whole and not negative
   double largest = 0;
 };
@@ -90,7 +88,7 @@ ColumnProfile profile_of(const Column& column) {
     }
   }
   profile.distinct = numbers.size() + strings.size();
-  profile.distinct_strings = strings.size();
+  profile.distinct_numbers = numbers.size();
   return profile;
 }
 
@@ -117,6 +115,40 @@ bool has_content(ColumnType type) {
   return type == ColumnType::numeric || type == ColumnType::categorical || type == ColumnType::free_text;
 }
 
+/// Returns what follows the number in a string such as 45%, (1.29), 1 234 kg or USD 2.50. Returns nothing for
+/// other strings, such as B12, 10-19 and 28.01.2024.
+std::optional<std::string_view> unit_of(std::string_view text) {
+  constexpr std::string_view digits = "0123456789";
+  const std::size_t begin = text.find_first_of(digits);
+  if (begin == std::string_view::npos) return std::nullopt;
+  const std::string_view number = text.substr(begin, text.find_last_of(digits) + 1 - begin);
+  const auto is_letter = [](unsigned char c) { return std::isalpha(c) != 0; };
+  const bool is_name = std::ranges::any_of(text.substr(0, begin), is_letter) &&
+                       (is_letter(text[begin - 1]) || number.find_first_of(".,") == std::string_view::npos);
+  const bool is_date =
+      number.contains(", ") || (std::ranges::count(number, '.') > 1 &&
+                                number.size() - number.find_last_of('.') != 4 && !number.contains(','));
+  if (is_name || is_date ||
+      number.find_first_not_of("0123456789.,' \u00a0\u202f\u2009\u2019") < number.size())
+    return std::nullopt;
+  return text.substr(begin + number.size());
+}
+
+/// Returns whether most cells of a column, or most of its distinct values, are numbers in some notation.
+bool is_mostly_numbers(const Column& column, const ColumnProfile& found) {
+  constexpr std::size_t max_units = 10;  // street names and identifiers are more varied
+  std::unordered_set<std::string_view> units;
+  std::size_t numbers = found.numbers;
+  for (std::size_t row = 0; row < column.values.size() && units.size() <= max_units; ++row) {
+    if (const auto unit = unit_of(column.string(row)); unit && std::isnan(column.values[row])) {
+      units.insert(*unit);
+      ++numbers;
+    }
+  }
+  return 2 * (units.size() <= max_units ? numbers : found.numbers) > found.numbers + found.strings ||
+         2 * found.distinct_numbers > found.distinct;
+}
+
 ColumnType type_of(const Table& table, std::size_t c) {
   const Column& column = table.columns[c];
   if (column.cells(CellKind::missing).count == table.rows()) return ColumnType::empty;
@@ -126,42 +158,18 @@ ColumnType type_of(const Table& table, std::size_t c) {
   const std::size_t values = found.numbers + found.strings;
   const bool has_few_values =
       found.distinct <= std::clamp<std::size_t>(values / 2, 2, max_detected_categories);
-  // In a mostly numeric column, rare strings are typos and a few repeated ones mark missing values. Many
-  // distinct strings suggest identifiers, such as alphanumeric ticket numbers.
-  const bool has_stray_strings =
-      found.numbers > found.strings && (10 * found.strings <= values || found.distinct_strings <= 3);
-  if (!has_stray_strings) return has_few_values ? ColumnType::categorical : ColumnType::free_text;
-  const bool is_ordinal = has_few_values && found.distinct <= max_numeric_categories &&
-                          found.strings >= 2 * found.distinct_strings;
-  return is_ordinal ? ColumnType::categorical : ColumnType::numeric;
-}
-
-/// Returns whether a string has a single number and no word before it, as 45%, $5, 12 kg and 1,234,567 do.
-bool is_like_number(std::string_view text) {
-  constexpr std::string_view digits = "0123456789";
-  const std::size_t begin = std::min(text.find_first_of(digits), text.size());
-  const auto is_letter = [](char c) { return std::isalpha(static_cast<unsigned char>(c)) != 0; };
-  if (begin == text.size() || std::ranges::any_of(text.substr(0, begin), is_letter)) return false;
-  const std::size_t unit = text.find_first_not_of("0123456789.,' \u00a0\u202f", begin);
-  return text.find_first_of(digits, unit) == std::string_view::npos;
-}
-
-/// Advice for a column whose strings may all be numbers; otherwise empty.
-std::string_view units_advice(const Column& column) {
-  const bool like_numbers = column.cells(CellKind::text).count > 0 &&
-                            std::ranges::all_of(column.strings, [](const std::string& text) {
-                              return text.empty() || is_like_number(text);
-                            });
-  return like_numbers ? " (if they are numbers, remove units and thousands separators)" : "";
+  // Text that is not normalized counts as it is written, unless it is a rare typo among many numbers.
+  if (table.reading.normalize ? is_mostly_numbers(column, found)
+                              : !has_few_values && 10 * found.strings <= values)
+    return ColumnType::numeric;
+  return has_few_values ? ColumnType::categorical : ColumnType::free_text;
 }
 
 std::string describe_free_text(const Column& column) {
   const std::size_t distinct = profile_of(column).distinct;
-  const std::string_view units = units_advice(column);
-  const bool may_keep = units.empty() && distinct <= max_categories && 2 * distinct <= column.values.size();
+  const bool may_keep = distinct <= max_categories && 2 * distinct <= column.values.size();
   return fmt::format("{} has {} different values such as '{}'{}", column.title, distinct,
-                     shown(column.cells(CellKind::text).first),
-                     may_keep ? " (--categorical keeps it)" : units);
+                     shown(column.cells(CellKind::text).first), may_keep ? " (--categorical keeps it)" : "");
 }
 
 /// A name in the form in which options are compared with the header.
@@ -392,12 +400,7 @@ UsedColumns choose_columns(const Table& table, const std::string& label, const s
     const Column& column = table.columns[c];
     switch (types[c]) {
       case ColumnType::numeric: used.numeric.push_back(c); break;
-      case ColumnType::categorical:
-        used.categorical.push_back(c);
-        if (const std::string_view advice = units_advice(column); !advice.empty())
-          used.notes.push_back(fmt::format("{} has values such as '{}'{}", column.title,
-                                           shown(column.cells(CellKind::text).first), advice));
-        break;
+      case ColumnType::categorical: used.categorical.push_back(c); break;
       case ColumnType::free_text: used.left_out.push_back(describe_free_text(column)); break;
       case ColumnType::row_numbers:
         used.left_out.push_back(

@@ -16,15 +16,14 @@ struct UsedColumns {
   std::vector<std::size_t> categorical;
   std::size_t label = 0;
   std::vector<std::string> left_out;  ///< columns dropped by a heuristic, each with the reason
-  std::vector<std::string> notes;     ///< on categories that may be numbers
 };
 
 /// Chooses the label column and the features. `label`, `ignore` and `categorical` are those of SourceOptions.
 ///
 /// A text column is categorical if it has few distinct values, and is left out otherwise, as are empty
-/// columns and row numbers. A column of numbers with stray strings counts as numeric, so that
-/// require_numbers() reports them. Throws InvalidArgument if an option names no column, or if no feature is
-/// left.
+/// columns and row numbers. A column that has mostly numbers, in whatever notation, counts as numeric, so
+/// that require_numbers() reports its strings. Throws InvalidArgument if an option names no column, or if no
+/// feature is left.
 UsedColumns choose_columns(const Table& table, const std::string& label, const std::string& ignore,
                            const std::string& categorical);
 

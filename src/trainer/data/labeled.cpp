@@ -44,7 +44,8 @@ class ClassFinder {
   /// Without capital letters, and without the leading zeros of a code, which spreadsheets remove.
   static std::string plain_spelling(const std::string& name) {
     const bool is_code = name.find_first_not_of("0123456789") == std::string::npos;
-    return is_code ? name.substr(std::min(name.find_first_not_of('0'), name.size())) : lower_case(name);
+    return is_code ? name.substr(std::min(name.find_first_not_of('0'), name.size()))
+                   : lower_case(name, Letters::all);
   }
 
   std::unordered_map<std::string, std::uint32_t> exact_;

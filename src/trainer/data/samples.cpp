@@ -174,7 +174,6 @@ std::string summary_of(const Table& table, const UsedColumns& used, const Format
   add_line("file", table.notes);
   add_line("labels", classes.notes);
   add_line("categories", {shown_list(categories)});
-  add_line("read as categories", used.notes);
   add_line("missing values, filled with the mean", {describe_missing(table, used.numeric)});
   add_line("left out", used.left_out);
   return text;

@@ -351,15 +351,13 @@ void require_one_decimal_sign(Table& table, std::span<const std::size_t> columns
   }
 }
 
-/// Says where the first text of a numeric column is, and what is probably wrong with it.
+/// Says where the first text of a numeric column is, and how many there are.
 std::string describe_stray_text(const Column& column) {
   const auto& [count, line, text] = column.cells(CellKind::text);
   const bool is_infinite = std::isinf(std::strtod(text.c_str(), nullptr));
   std::string message = fmt::format("line {} {}: '{}' is not a {}number", line, column.title, shown(text),
                                     is_infinite ? "finite " : "");
   if (count > 1) message += fmt::format(" (the first of {} such cells)", count);
-  if (text.find_first_not_of("0123456789.,' ", text.starts_with('-') ? 1 : 0) == std::string::npos)
-    return message + " (remove thousands separators)";
   return message;
 }
 
@@ -485,6 +483,10 @@ void require_numbers(Table& table, std::span<const std::size_t> columns, std::st
     errors[listed] = fmt::format("and so on in {} more columns", errors.size() - listed);
     errors.resize(listed + 1);
   }
+  if (std::ranges::any_of(columns, [&](std::size_t c) {
+        return std::ranges::any_of(table.columns[c].cells(CellKind::text).first, is_digit);
+      }))
+    errors.emplace_back("to write numbers like -1234.5, remove thousands separators, units and brackets");
   if (!errors.empty())
     base::fail<InvalidArgument>("{} {}; {}{}", table.file, fmt::join(errors, "; "),
                                 header_advice(table, columns), advice);

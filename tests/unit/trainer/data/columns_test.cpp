@@ -76,21 +76,12 @@ TEST_CASE("a text column is categorical if it has few values, and otherwise left
   };
   CHECK_THAT(summary([](int i) { return i % 7 == 0 ? " ?" : fmt::format(" town {}", i % 3); }),
              ContainsSubstring("categories: 3 in column 2 ('my city')"));
-  CHECK_THAT(summary([](int i) { return i % 20 == 0 ? "3+" : std::to_string(i % 3); }),
-             ContainsSubstring("categories: 4 in"));
   CHECK_THAT(summary([](int i) { return fmt::format("t{}", i % 100); }), ContainsSubstring("categories: "));
   CHECK_THAT(summary([](int i) { return fmt::format("{}-01-28 12:30", 1900 + i % 101); }),
              ContainsSubstring(
                  "left out: column 2 ('my city') has 101 different values such as '1900-01-28 12:30'"));
-  CHECK_THAT(summary([](int i) { return fmt::format("{}{}", i % 30 < 6 ? "B" : "", i % 30); }),
-             ContainsSubstring("categories: 30 in"));
-  for (const char* end : {",700,903", ".6%"})
-    CHECK_THAT(summary([&](int i) { return fmt::format("\"{}{}\"", i, end); }),
-               ContainsSubstring("remove units and thousands separators"));
-  // Cabins are few but do not repeat, and most tickets are numbers.
+  // Cabins are few but do not repeat.
   CHECK_THAT(summary([](int i) { return i < 50 ? fmt::format("C{}", i) : ""; }),
-             ContainsSubstring("left out: column 2"));
-  CHECK_THAT(summary([](int i) { return fmt::format("{}{}", i % 4 == 0 ? "PC " : "", i); }),
              ContainsSubstring("left out: column 2"));
   CHECK_THROWS_WITH(summary([](int i) { return i == 9 ? "x" : std::to_string(i % 3); }),
                     ContainsSubstring("line 11 column 2 ('my city'): 'x' is not a number"));

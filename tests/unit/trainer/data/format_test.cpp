@@ -128,7 +128,8 @@ TEST_CASE("a category may have the name of its column") {
 }
 
 TEST_CASE("categories that are numbers are compared by value, except for codes") {
-  CHECK(encoded("c,y\n", "01,0\n1.10,1\nx,0\n", "c\n01\n1\n1.1\n") == Features{1, 0, 0, 0, 0, 0, 0, 1, 0});
+  CHECK(encoded("c,y\n", "01,0\n1.10,1\nx,0\n", "c\n01\n1\n1.1\n", {.categorical = "c"}) ==
+        Features{1, 0, 0, 0, 0, 0, 0, 1, 0});
 }
 
 TEST_CASE("new images are read from a table or an IDX file") {

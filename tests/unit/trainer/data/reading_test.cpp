@@ -2,6 +2,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cstdint>
 #include <functional>
 #include <string>
 #include <vector>
@@ -155,18 +156,65 @@ TEST_CASE("categories that differ only in capital letters are one, unless they m
   CHECK(read_csv(table({"Co", "CO"})).train.features == 2);
 }
 
-TEST_CASE("categories that look like numbers get a hint, and the minus sign of Unicode is read") {
-  const auto summary = [](const std::string& before, const std::string& after) {
-    return read_csv(lines_from([&](std::size_t i) {
-             return fmt::format("{}{}{},{}", before, 1 + i % 9, after, i % 2);
-           }))
+TEST_CASE("a column of mostly numbers is neither left out nor made categorical, unless the user says so") {
+  // Each form has the number as {0}, and alternates with the other one.
+  const std::vector<Strings> notations{{"{0}.29", "({0}.29)"},
+                                       {"{0}.29", "{0}.29-"},
+                                       {"{0}", "{0} 500"},
+                                       {"{0}\u202f500"},
+                                       {"{0}'500.25"},
+                                       {"\"{0},700,903\""},
+                                       {"{0}.700.903"},
+                                       {"{0}%"},
+                                       {"{0} kg", "{0} g"},
+                                       {"€{0}"},
+                                       {"USD {0}.50"},
+                                       {"{0}", "<{0}"},
+                                       {"{0}", "{0}", "3+"},
+                                       {"{0}", "{0}", "B{0}"},
+                                       {"{0}", "none given", "none given"}};
+  for (const Strings& forms : notations) {
+    for (const std::size_t distinct : {7U, 300U}) {
+      CAPTURE(forms, distinct);
+      const std::string text = "a,b,y\n" + lines_from(
+                                               [&](std::size_t i) {
+                                                 const std::string cell = fmt::format(
+                                                     fmt::runtime(forms[i % forms.size()]), 1 + i % distinct);
+                                                 return fmt::format("{},{},{}", i % 5, cell, i % 2);
+                                               },
+                                               300);
+      CHECK_THROWS_WITH(read_csv(text), ContainsSubstring("column 2 ('b')") &&
+                                            ContainsSubstring("is not a number") &&
+                                            ContainsSubstring("--categorical or --ignore"));
+      const Split ignored = read_csv(text, {.ignore = "b"});
+      const Split categorical = read_csv(text, {.categorical = "b"});
+      CHECK(ignored.train.features == 1);
+      CHECK(categorical.train.features > 7);
+      // This is the reading of runs that tutti 0.5 has stored.
+      CHECK(read_csv(text, {.reading = {.normalize = false}}).hash ==
+            (distinct == 7 ? categorical : ignored).hash);
+    }
+  }
+}
+
+TEST_CASE("names, ranges, dates and addresses are no numbers, but the minus sign of Unicode makes one") {
+  const auto summary = [](const std::string& form) {
+    return read_csv("b;y\n" + lines_from([&](std::size_t i) {
+                      const auto letter = static_cast<char>('A' + i % 20);
+                      return fmt::format("{};{}", fmt::format(fmt::runtime(form), 1 + i % 20, letter), i % 2);
+                    }))
         .summary;
   };
-  for (const std::string& text : {summary("", "%"), summary("", " kg"), summary("€", "")})
-    CHECK_THAT(text, ContainsSubstring("if they are numbers, remove units"));
-  for (const std::string& text : {summary("B", ""), summary("", "-19")})
-    CHECK_THAT(text, !ContainsSubstring("units"));
-  CHECK(summary("\u2212", "") == summary("-", ""));
+  for (const std::string form : {"B{0}", "type {0}", "E{0}.9", "{0}-29", "{0}.01.2024", "\"May {0}, 2024\"",
+                                 "{0} {1} Street", "{0}-{1}"})
+    CHECK_THAT(summary(form), ContainsSubstring(" in column 1"));
+  CHECK(summary("\u2212{0}") == summary("-{0}"));
+}
+
+TEST_CASE("the labels of a test file may have other capital letters, in any alphabet") {
+  const Split split = read_csv(labeled_with({"Кошка", "Собака"}));
+  CHECK(read_further("1.5,2.25,3,собака\n2.5,1.25,4,КОШКА\n", split, {.with_labels = true}).labels ==
+        std::vector<std::uint32_t>{1, 0});
 }
 
 TEST_CASE("a table has the same classes in every encoding, and further files may have another one") {
