@@ -141,6 +141,17 @@ using namespace tutti::preload;
 
 extern "C" {
 
+// With these two, the module loads and reports a wrong setting at the start, and not in the first collective.
+TUTTI_API int MPI_Init(int* argc, char*** argv) {
+  is_enabled();
+  return PMPI_Init(argc, argv);
+}
+
+TUTTI_API int MPI_Init_thread(int* argc, char*** argv, int required, int* provided) {
+  is_enabled();
+  return PMPI_Init_thread(argc, argv, required, provided);
+}
+
 TUTTI_API int MPI_Finalize() {
   int is_running = 0;
   int has_ended = 0;

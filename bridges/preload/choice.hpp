@@ -34,10 +34,13 @@ inline constexpr std::array<std::string_view, 9> verdict_texts{
 constexpr Verdict verdict_on(Function function, std::size_t bytes, bool has_several_nodes) {
   // MPI lets all ranks but the root return from a shorter reduce at once, whereas tutti's ranks would wait.
   constexpr std::size_t shortest_reduce = std::size_t{256} << 10U;
-  // Above this size, both libraries mostly copy.
+  // Below these sizes, tutti's comparison of the calls costs more than it saves. Above, both libraries mostly
+  // copy.
+  constexpr std::size_t shortest_copy = 1024;
   constexpr std::size_t longest_copy = std::size_t{32} << 10U;
   const bool copies = function == Function::allgather || function == Function::alltoall;
-  if ((bytes == 0 && function != Function::barrier) || (copies && bytes > longest_copy) ||
+  if ((bytes == 0 && function != Function::barrier) ||
+      (copies && (bytes < shortest_copy || bytes > longest_copy)) ||
       (function == Function::reduce && bytes < shortest_reduce))
     return Verdict::size;
   return has_several_nodes && (copies || function == Function::barrier) ? Verdict::network : Verdict::taken;
@@ -45,7 +48,7 @@ constexpr Verdict verdict_on(Function function, std::size_t bytes, bool has_seve
 
 /// Setting tutti up for a communicator takes as long as some thousand short calls. A process does that at the
 /// first call for MPI_COMM_WORLD and for so many other communicators within its node.
-inline constexpr unsigned free_setups = 4;
+inline constexpr unsigned free_setups = 2;
 /// A further communicator must first have calls of this total weight.
 inline constexpr std::size_t weight_of_setup = 8192;
 /// Each setup holds a thread, shared memory and several of MPI's communicators, so only so many exist at a

@@ -58,6 +58,8 @@ int call(void* function, Words... arguments) {
 #define TUTTI_FORWARD_7(NAME) \
   TUTTI_FORWARD(NAME, (Word a, Word b, Word c, Word d, Word e, Word f, Word g), a, b, c, d, e, f, g)
 
+TUTTI_FORWARD(MPI_Init, (Word a, Word b), a, b)
+TUTTI_FORWARD(MPI_Init_thread, (Word a, Word b, Word c, Word d), a, b, c, d)
 TUTTI_FORWARD(MPI_Finalize, ())
 TUTTI_FORWARD(MPI_Intercomm_merge, (Word a, Word b, Word c), a, b, c)
 TUTTI_FORWARD(MPI_Barrier, (Word a), a)

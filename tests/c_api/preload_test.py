@@ -45,8 +45,8 @@ def test_a_program_can_link_the_library():
 def test_only_the_first_and_the_busy_communicators_are_set_up(library, times):
     compile_with(library, "unchanged", link=None)
     output = run(*mpirun(2, library), *preloading(), "./unchanged", times)
-    # The first four make three calls each, and the last one is set up in its call 8,192 of 9,000.
-    assert taken(output)["Allgather"] == 4 * 3 + 809
+    # The first two make three calls each, and the last one is set up in its call 8,192 of 9,000.
+    assert taken(output)["Allgather"] == 2 * 3 + 809
 
 
 @pytest.mark.parametrize("reason", ["GPU memory", "is off"])

@@ -91,20 +91,20 @@ static void compare_collectives(MPI_Comm comm, int count, int is_in_place) {
 static void compare_mixed_calls(int is_in_place) {
   const void* const from = is_in_place ? MPI_IN_PLACE : in;
   MPI_Datatype strided;
-  MPI_Type_vector(4, 1, 3, MPI_INT, &strided);
+  MPI_Type_vector(200, 1, 3, MPI_INT, &strided);
   MPI_Type_commit(&strided);
   MPI_Datatype in_type = rank == 0 ? strided : MPI_INT;
   MPI_Datatype out_type = rank == 1 ? strided : MPI_INT;
-  const int in_count = rank == 0 ? 1 : 4;
-  const int out_count = rank == 1 ? 1 : 4;
-  fill(200);
+  const int in_count = rank == 0 ? 1 : 200;
+  const int out_count = rank == 1 ? 1 : 200;
+  fill(5000);
   MPI_Allgather(from, in_count, in_type, ours, out_count, out_type, MPI_COMM_WORLD);
   PMPI_Allgather(from, in_count, in_type, theirs, out_count, out_type, MPI_COMM_WORLD);
-  REQUIRE(are_equal(200));
-  fill(200);
+  REQUIRE(are_equal(5000));
+  fill(5000);
   MPI_Alltoall(from, in_count, in_type, ours, out_count, out_type, MPI_COMM_WORLD);
   PMPI_Alltoall(from, in_count, in_type, theirs, out_count, out_type, MPI_COMM_WORLD);
-  REQUIRE(are_equal(200));
+  REQUIRE(are_equal(5000));
   MPI_Type_free(&strided);
   // As mpi4py does, this looks for the functions at run time. The logical operation goes to MPI.
   int (*scatter_c)(const void*, void*, const MPI_Count*, MPI_Datatype, MPI_Op, MPI_Comm) = NULL;
@@ -113,7 +113,7 @@ static void compare_mixed_calls(int is_in_place) {
   const int counts[max_ranks] = {2, 3};
   for (int is_sum = 0; is_sum < 2; ++is_sum) {
     MPI_Op op = is_sum ? MPI_SUM : MPI_LOR;
-    fill(200);
+    fill(5000);
     if (rank == 0) scatter_c(from, ours, large_counts, MPI_INT, op, MPI_COMM_WORLD);
     if (rank != 0) MPI_Reduce_scatter(from, ours, counts, MPI_INT, op, MPI_COMM_WORLD);
     PMPI_Reduce_scatter(from, theirs, counts, MPI_INT, op, MPI_COMM_WORLD);
@@ -161,7 +161,7 @@ static void check_calls(void) {
   MPI_Comm_split(MPI_COMM_WORLD, 0, -rank, &reversed);
   for (int is_in_place = 0; is_in_place < 2; ++is_in_place) {
     compare_collectives(MPI_COMM_WORLD, 0, is_in_place);
-    compare_collectives(reversed, 5, is_in_place);
+    compare_collectives(reversed, 301, is_in_place);
     compare_collectives(MPI_COMM_WORLD, long_count, is_in_place);
     compare_mixed_calls(is_in_place);
   }
@@ -188,7 +188,8 @@ static void check_many(int times) {
     MPI_Comm comm;
     MPI_Comm_split(MPI_COMM_WORLD, 0, i % 2 == 0 ? rank : -rank, &comm);
     for (int call = 0; call < (i + 1 < times ? 3 : 9000); ++call) {
-      MPI_Allgather(&rank, 1, MPI_INT, ours, 1, MPI_INT, comm);
+      in[0] = rank;
+      MPI_Allgather(in, 128, MPI_INT, ours, 128, MPI_INT, comm);
       REQUIRE(ours[0] == (i % 2 == 0 ? 0 : ranks - 1));
     }
     MPI_Comm_free(&comm);
@@ -196,11 +197,11 @@ static void check_many(int times) {
 }
 
 static void* use_overlapping_buffers(void* unused) {
-  int values[max_ranks] = {rank + 1};
-  MPI_Allgather(values, 1, MPI_INT, values, 1, MPI_INT, MPI_COMM_WORLD);
-  REQUIRE(values[0] == 1 && values[ranks - 1] == ranks);
-  MPI_Reduce_scatter_block(values, values, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
-  REQUIRE(values[0] == ranks * (rank + 1));
+  in[0] = rank + 1;
+  MPI_Allgather(in, 128, MPI_INT, in, 128, MPI_INT, MPI_COMM_WORLD);
+  REQUIRE(in[0] == 1 && in[128] == 2);
+  MPI_Reduce_scatter_block(in, in, 128, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
+  REQUIRE(in[0] == ranks * (rank + 1));
   return unused;
 }
 
