@@ -115,6 +115,9 @@ if(TUTTI_PARTS STREQUAL "all")
   tutti_require(ZLIB_FOUND zlib zlib1g-dev zlib-devel)
   find_package(Iconv REQUIRED)
   pkg_check_modules(utf8proc QUIET IMPORTED_TARGET libutf8proc)
+  tutti_download(utf8proc VERSION 2.11.3 TARGET PkgConfig::utf8proc INCLUDE . SOURCES utf8proc.c
+                 URL https://github.com/JuliaStrings/utf8proc/archive/v2.11.3.tar.gz
+                 SHA256 abfed50b6d4da51345713661370290f4f4747263ee73dc90356299dfc7990c78)
   tutti_require(utf8proc_FOUND utf8proc libutf8proc-dev utf8proc-devel)
 endif()
 if(TUTTI_DEVELOPER)

@@ -366,7 +366,7 @@ def test_build_with_the_newest_clang(tmp_path):
 def test_build_with_the_pinned_releases(tmp_path, monkeypatch):
     """Without the internet, put their archives into ~/.cache/tutti/downloads, with names such as
     fmt-12.2.0.tar.gz."""
-    monkeypatch.setenv("PKG_CONFIG_LIBDIR", str(tmp_path))  # hides Highway
+    monkeypatch.setenv("PKG_CONFIG_LIBDIR", str(tmp_path))  # hides Highway and utf8proc
     hidden = [
         f"-DCMAKE_DISABLE_FIND_PACKAGE_{name}=ON"
         for name in ("Catch2", "CLI11", "Eigen3", "fmt", "nlohmann_json")
@@ -376,7 +376,7 @@ def test_build_with_the_pinned_releases(tmp_path, monkeypatch):
     build_alone(tmp_path, *options)
     assert not re.search(r"libfmt|libhwy", run("ldd", tmp_path / "tutti", tmp_path / "libtutti.so"))
     assert train(tmp_path, "32") == train(BUILD, "32")
-    assert configure(ROOT, tmp_path, "-DTUTTI_DEVELOPER=ON").count("tutti   uses") == 7
+    assert configure(ROOT, tmp_path, "-DTUTTI_DEVELOPER=ON").count("tutti   uses") == 8
     run("cmake", "--build", tmp_path, "--target", "test_base", timeout=3000)
     run("ctest", "--test-dir", tmp_path, "--no-tests=error", "-R", "^test_base$")
 
