@@ -2,7 +2,6 @@
 if(NOT TUTTI_MPI_FLAVOURS)
   return()
 endif()
-include(GNUInstallDirs)
 # Any other exported symbol would replace that of the program's libraries.
 add_link_options(LINKER:--version-script=${CMAKE_CURRENT_SOURCE_DIR}/preload.map)
 set(CMAKE_LIBRARY_OUTPUT_DIRECTORY $<1:${PROJECT_BINARY_DIR}>)
@@ -13,6 +12,7 @@ add_library(tutti::preload ALIAS tutti_preload)
 set_target_properties(tutti_preload PROPERTIES EXPORT_NAME preload INSTALL_RPATH $ORIGIN/tutti)
 target_link_libraries(tutti_preload PRIVATE $<COMPILE_ONLY:tutti_base> tutti_warnings ${CMAKE_DL_LIBS})
 if(TUTTI_INSTALL)
+  include(GNUInstallDirs)
   install(TARGETS tutti_preload EXPORT tuttiTargets)
 endif()
 

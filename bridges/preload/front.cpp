@@ -29,8 +29,7 @@ void* load_module() {
   if (!library) exit_with("the program calls MPI, but has loaded no MPI library");
   if (library->family == nullptr)
     exit_with("tutti does not work with " + library->description + "; run the program without this library");
-  const std::string name = std::string("libtutti-preload-") + library->family->flavour + ".so";
-  void* const module = dlopen(name.c_str(), RTLD_LAZY | RTLD_LOCAL);
+  void* const module = dlopen(library->family->preload_module, RTLD_LAZY | RTLD_LOCAL);
   if (module == nullptr)
     exit_with(std::string(dlerror()) + "; build tutti again with " + library->description);
   return module;

@@ -100,7 +100,7 @@ def test_each_wrong_argument_is_refused(function):
             "free recv reducer_add_rows reducer_rows reducer_start_all reducer_finish_without_data "
             "reducer_bucket_time reducer_restore reducer_restore_local membership_end sync_restore "
             "sync_use_averaged_model sync_set_batch_size sync_leave codec_advice method_advice "
-            "sync_reduce sync_checkpoint sync_resume"
+            "sync_reduce sync_checkpoint sync_resume comm_from_mpi_handle"
         ).split()
         result = raw(function, *objects.arguments(function).values())
         assert result == K.SUCCESS or function in needs_more, raw("last_error")

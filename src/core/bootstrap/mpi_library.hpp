@@ -19,14 +19,18 @@ namespace tutti::bootstrap {
 /// MPI libraries with the same binary interface.
 struct MpiFamily {
   const char* name;
-  const char* flavour;  ///< the name in file names
-  const char* symbol;   ///< a symbol that only these libraries have
+  // The run path of the program or of the library that loads these files contains their folder.
+  const char* module;
+  const char* preload_module;
+  const char* symbol;  ///< a symbol that only these libraries have
   Launcher::Kind launcher;
 };
 
 inline constexpr std::array mpi_families{
-    MpiFamily{"Open MPI", "openmpi", "ompi_mpi_comm_world", Launcher::Kind::open_mpi},
-    MpiFamily{"MPICH", "mpich", "MPIR_Dup_fn", Launcher::Kind::mpich},
+    MpiFamily{"Open MPI", "libtutti-mpi-openmpi.so", "libtutti-preload-openmpi.so", "ompi_mpi_comm_world",
+              Launcher::Kind::open_mpi},
+    MpiFamily{"MPICH", "libtutti-mpi-mpich.so", "libtutti-preload-mpich.so", "MPIR_Dup_fn",
+              Launcher::Kind::mpich},
 };
 
 struct MpiLibrary {

@@ -25,10 +25,8 @@ struct LoadedModule {
 
 /// Loads the module of a library. It stays loaded, since MPI may have started threads.
 void load(const MpiFamily& family, LoadedModule& module) {
-  // The run path of the program or of libtutti.so contains the folder of this file.
-  const std::string name = fmt::format("libtutti-mpi-{}.so", family.flavour);
   // Plug-ins of Open MPI use symbols of the library without being linked with it.
-  void* const handle = dlopen(name.c_str(), RTLD_NOW | RTLD_GLOBAL);
+  void* const handle = dlopen(family.module, RTLD_NOW | RTLD_GLOBAL);
   void* const start = handle != nullptr ? dlsym(handle, "tutti_start_mpi") : nullptr;
   Dl_info file{};
   const bool loaded = start != nullptr && dladdr(start, &file) != 0;
