@@ -16,11 +16,19 @@
 namespace tutti::train {
 namespace {
 
+/// Looks at one field only, since a run on images can resume without the others.
+bool has_images(const State& state) {
+  try {
+    return base::Json::parse(state.text("data_format")).at("height").get<std::size_t>() > 0;
+  } catch (const base::Json::Error&) {
+    return false;  // format_in() reports it
+  }
+}
+
 /// Sets the options with which the data are read as they were in version 1, which had none for that.
 void state_reading_of_version_1(State& state) {
-  if (!state.contains("data_format")) return;
+  if (!state.contains("data_format") || has_images(state)) return;
   data::Format format = format_in(state);
-  if (format.height > 0) return;
   format.reading.encoding = "utf-8,windows-1252";
   format.reading.normalize = false;
   state.set("options/--encoding", format.reading.encoding);
