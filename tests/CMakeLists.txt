@@ -42,7 +42,7 @@ tutti_set_tests(LABELS quick-per-build c_api.abi programs.commands)
 tutti_set_tests(LABELS "unit;quick" gpu.emulator)
 add_dependencies(quick_tests tutti_c)
 if(TARGET tutti_program)
-  add_dependencies(quick_tests tutti_program tutti_fake_program gpu_selftest_with_fake_devices)
+  add_dependencies(quick_tests tutti_program inject_fault tutti_fake_program gpu_selftest_with_fake_devices)
 endif()
 # The sanitizers run the programs of Catch2, and these.
 tutti_set_tests(LABELS unit gpu.selftests unit.core.simd.processor)
