@@ -1,11 +1,12 @@
 #include "reducer/buckets.hpp"
-#include "collectives/progress_engine.hpp"
-#include "simd/simd.hpp"
 
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <utility>
+
+#include "collectives/progress_engine.hpp"
+#include "simd/simd.hpp"
 
 namespace tutti::reducer {
 
@@ -19,6 +20,7 @@ bool compresses_in_levels(Communicator& communicator, std::optional<Order> order
          collectives::order_for(communicator, order) != Order::canonical;
 }
 
+// A codec that replaces the optimizer's momentum has residuals even if it has no plain error feedback.
 bool keeps_residuals(std::string_view codec) {
   return !codec.empty() &&
          (codecs::make_codec(codec)->has_feedback() || codecs::find_codec(codec).advice.without_momentum);

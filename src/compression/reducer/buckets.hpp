@@ -35,8 +35,8 @@ struct BucketSettings {
   const ReducerOptions& options;
   GradientBuffer& buffer;
   compressed_allreduce::DeviceCodecs* device_codecs = nullptr;  ///< for gradients on a GPU
-  bool scales_gradients =
-      false;  ///< whether the Reducer makes up for ranks without data before a codec encodes
+  /// Whether the Reducer makes up for ranks without data before a codec encodes.
+  bool scales_gradients = false;
 
   CallOptions call_options() const;
 

@@ -249,7 +249,6 @@ State take_over(Run& run, const methods::Phase& phase, const State& state) {
   return method;
 }
 
-// A codec that replaces the optimizer's momentum has residuals even if it has no plain error feedback.
 bool cannot_send_residuals(const methods::Phase& phase, const State& method) {
   if (methods::has<methods::PlanningPolicy>(phase)) return !method.contains(plan_name);
   const auto* const lockstep = std::get_if<methods::LockstepPolicy>(&phase.policy);

@@ -4,7 +4,6 @@
 #include <utility>
 #include <vector>
 
-#include "codecs/codec.hpp"
 #include "reducer/buckets.hpp"
 #include "synchronizer/lockstep/gradient_sum.hpp"
 #include "synchronizer/lockstep/lockstep.hpp"
@@ -12,11 +11,6 @@
 
 namespace tutti::synchronizer {
 namespace {
-
-/// Whether a codec may hold back more than a fraction of one gradient.
-bool has_large_residuals(std::string_view codec) {
-  return reducer::keeps_residuals(codec) && codecs::find_codec(codec).max_error > 0.5;
-}
 
 /// Runs methods that exchange gradients, such as bsp (synchronous SGD). In each step with an exchange, the
 /// stepper allreduces the gradients of all ranks.
@@ -35,16 +29,15 @@ bool has_large_residuals(std::string_view codec) {
 /// there.
 ///
 /// If some ranks have no data, the sum must be divided by the fraction of the batch that the others have.
-/// That would also amplify the residuals of earlier steps, which a sparse codec collects over hundreds of
-/// steps. Such a codec therefore waits for the announcement too, and gets gradients that are already divided.
+/// That would also amplify the residuals of earlier steps. A codec with residuals therefore waits for the
+/// announcement in this case too, and gets gradients that are already divided.
 class GradientStepper final : public LockstepStepper {
  public:
   GradientStepper(Run& run, methods::LockstepPolicy& policy, std::string_view codec)
       : LockstepStepper(run, policy),
         sum_(run, run.world, make_gradient_reducer(run, run.world, codec, run.algorithm())),
-        awaits_announcement_(
-            (run.elastic && !run.workspace().stream() && reducer::keeps_residuals(run.codec)) ||
-            (may_run_out_ && has_large_residuals(run.codec))) {
+        awaits_announcement_((may_run_out_ || (run.elastic && !run.workspace().stream())) &&
+                             reducer::keeps_residuals(run.codec)) {
     run.drift.begin(run.step);
   }
 

@@ -167,8 +167,9 @@ TEST_CASE("the residuals of every codec reach the model on other ranks and nodes
 }
 
 TEST_CASE("the residuals of bsp keep their weight when ranks run out of data") {
-  const std::string codec = GENERATE("onebit", "topk:density=0.1", "randomk:density=0.25",
-                                     "blocktopk:density=0.1", "dgc:density=0.1:momentum=0", "powersgd");
+  const std::string codec =
+      GENERATE("onebit", "topk:density=0.1", "randomk:density=0.25", "blocktopk:density=0.1",
+               "dgc:density=0.1:momentum=0", "powersgd", "int4", "int8:feedback=on");
   const Op op = GENERATE(Op::average, Op::sum);
   CAPTURE(codec, op);
   // Rank 0 has the batches 0 to 3, and rank 1 those up to 7.
