@@ -2,7 +2,7 @@
 
 // The only definition of the version: cmake/version.cmake and pyproject.toml parse these three lines.
 #define TUTTI_VERSION_MAJOR 0
-#define TUTTI_VERSION_MINOR 5
+#define TUTTI_VERSION_MINOR 6
 #define TUTTI_VERSION_PATCH 0
 
 /// @cond

@@ -27,6 +27,7 @@ class Item:
     until: int = 0  # the step at which the resumed run ends
     tolerance: float = 0.01  # see assert_same_outcome()
     args: str = ""  # options of the program
+    write_args: str = ""  # further options, which only releases after the item's first one need to write it
     api: str = ""  # the way in which a program of a user saves its state
     setting: str = ""  # the method or the codec of such a program
     predict: str = ""  # the data for `tutti predict`

@@ -55,7 +55,7 @@ def write_train(item):
         if name in item.args:
             Path(name).write_bytes(content)
     steps = f"--steps {item.until} --checkpoint-interval {item.at} --keep 9"
-    train(f"--ranks {item.ranks} {item.args} {steps} --output-dir whole")
+    train(f"--ranks {item.ranks} {item.args} {item.write_args} {steps} --output-dir whole")
     Path("run").mkdir()
     shutil.copy(f"whole/checkpoint-{item.at}.tutti", "run/checkpoint.tutti")
     shutil.rmtree("whole")
