@@ -18,7 +18,7 @@ if(TUTTI_MPI_FLAVOUR)
   list(APPEND units core/mpi)
   list(APPEND python_folders unit/core/mpi)
   # The tests compile these programs for each MPI library. This target only tells clang-tidy where mpi.h is.
-  add_library(tutti_mpi_programs OBJECT EXCLUDE_FROM_ALL c_api/from_mpi.c c_api/unchanged.c)
+  add_library(tutti_mpi_programs OBJECT EXCLUDE_FROM_ALL c_api/from_mpi.c c_api/promises.c c_api/unchanged.c)
   set_target_properties(tutti_mpi_programs PROPERTIES UNITY_BUILD OFF)
   target_include_directories(tutti_mpi_programs SYSTEM PRIVATE ${MPI_CXX_INCLUDE_DIRS})
   target_include_directories(tutti_mpi_programs PRIVATE ${PROJECT_SOURCE_DIR}/include)
