@@ -189,9 +189,6 @@ def main():
     if not is_available():
         raise Failure("simulated nodes need root, iproute2 and nftables")
     with Hosts(2) as hosts:
-        # CUBIC is the default of Linux. BBR would slow down the libraries that use one connection.
-        for host in hosts.numbers:
-            hosts.run(host, "ip route replace 10.94.0.0/24 dev net0 congctl cubic")
         for part in options.parts or parts:
             parts[part](hosts, options)
 
