@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from measuring.data_files import read_results
-from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, ratio_grid, ratio_table, size_text
+from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, ratio_grid, size_text
 from measuring.results import markdown_table
 from training.sites import report
 from tutti_report.command_line import ROOT, Failure, Parser, run_script
@@ -63,47 +63,40 @@ def with_origins(table, *names):
     return f"{table}\n\nMeasured at {' and at '.join(origins)}. Data: {links}."
 
 
-def operations_in(state: str, cells: Collection[str]) -> list[dict[str, Any]]:
-    return [each for each in read("operations")[1] if each["state"] == state and each["cell"] in cells]
+def operations_in(state: str, cells: Collection[str], name: str = "operations") -> list[dict[str, Any]]:
+    return [each for each in read(name)[1] if each["state"] == state and each["cell"] in cells]
 
 
-def mean_ratio(state: str, cells: Collection[str], least_bytes: int = 0) -> float:
-    return geometric_mean(
-        each["ratio"] for each in operations_in(state, cells) if each["bytes"] >= least_bytes
-    )
+def mean_ratio(results: list[dict[str, Any]]) -> float:
+    return geometric_mean(each["ratio"] for each in results)
+
+
+def summary_of(results: list[dict[str, Any]]) -> str:
+    worst = min(results, key=lambda each: each["ratio"])
+    where = worst["cell"].partition("/")[0] + (f", {size_text(worst['bytes'])}" if worst["bytes"] else "")
+    return f"{mean_ratio(results):.2f}; lowest {worst['ratio']:.2f} ({where})"
 
 
 def operations() -> str:
     groups: dict[str, tuple[Collection[str], int]] = {
-        "All blocking operations": (BLOCKING, 0),
         "Allreduce": (["allreduce"], 0),
         "Asynchronous calls": (ASYNCHRONOUS, 0),
         "Symmetric buffers, from 52 KB on": (SYMMETRIC, 52_000),
     }
-    states = sorted({each["state"] for each in read("operations")[1]}, reverse=True)
     lines = [
-        [name, *(f"{mean_ratio(state, *group):.2f}" for state in states)] for name, group in groups.items()
+        [name]
+        + [
+            summary_of([each for each in operations_in(state, cells) if each["bytes"] >= least_bytes])
+            for state in ("near", "far")
+        ]
+        for name, (cells, least_bytes) in groups.items()
     ]
-    return with_origins(
-        markdown_table(["Geometric mean of the ratios", *map(str.title, states)], lines), "operations"
-    )
-
-
-def operations_near() -> str:
-    table = ratio_table(operations_in("near", [*BLOCKING, *ASYNCHRONOUS, *SYMMETRIC]))
-    return with_origins(table, "operations")
-
-
-def operations_far() -> str:
-    return with_origins(ratio_table(operations_in("far", BLOCKING)), "operations")
+    table = markdown_table(["Mean ratio on one node", "Near cores", "Far cores"], lines)
+    return with_origins(table, "operations", "operations-nodes")
 
 
 def between_nodes() -> list[dict[str, Any]]:
-    return [each for each in read("operations-nodes")[1] if each["state"] == "far"]
-
-
-def operations_nodes() -> str:
-    return with_origins(ratio_table(between_nodes()), "operations-nodes")
+    return operations_in("near", BLOCKING, "operations-nodes")
 
 
 def plot_operations(path: Path) -> None:
@@ -127,7 +120,7 @@ def plot_operations(path: Path) -> None:
                     axes.text(x, y, f"{ratio:.2f}", ha="center", va="center", c=color, weight=weight, size=8)
         axes.set_xticks(range(len(sizes)), [size_text(size).replace(" ", "\n") for size in sizes])
         axes.set_yticks(range(len(BLOCKING)), BLOCKING)
-        axes.set_title(f"{title} (mean {geometric_mean(each['ratio'] for each in results):.2f})", size=10)
+        axes.set_title(f"{title} (mean {mean_ratio(results):.2f})", size=10)
         axes.spines[:].set_visible(False)
         axes.tick_params(length=0, labelsize=9)
     figure.suptitle(
@@ -227,9 +220,6 @@ def gpt2_recovery():
 TABLES = {
     "docs/results.md": [
         operations,
-        operations_near,
-        operations_far,
-        operations_nodes,
         slow_link,
         three_sites,
         codec_speed,
@@ -241,7 +231,8 @@ TABLES = {
 def phrases():
     """Returns for each page the parts of its sentences that quote the data files."""
     machine = read("operations")[0]["origin"]["machine"].partition(",")[0]
-    worst = min(each["ratio"] for each in operations_in("near", BLOCKING))
+    near = operations_in("near", BLOCKING)
+    worst = min(each["ratio"] for each in near)
     slow = seconds_to_target()
     sites = {result["library"]: result["ms"] for result in read("slow-link-sites")[1]}
     demo, test = read("quick-start")[1]
@@ -250,8 +241,8 @@ def phrases():
             f"the demo takes about {demo['seconds'] / 60:.0f} minutes",
             f"the tests take about {test['seconds'] / 60:.0f} more",
             f"an {machine}",
-            f"{mean_ratio('near', BLOCKING):.2f} times as fast",
-            f"{mean_ratio('near', ['allreduce']):.2f}",
+            f"{mean_ratio(near):.2f} times as fast",
+            f"{mean_ratio(operations_in('near', ['allreduce'])):.2f}",
             f"only {worst:.2f} of MPI's speed",
             *(f"{sites[library]:,.0f} ms" for library in ("tutti", "Gloo", "Open MPI with han")),
             f"the target loss in {slow['tutti']:.0f} s",

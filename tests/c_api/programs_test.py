@@ -1,6 +1,6 @@
 """Programs on the C API under mpirun.
 
-The test with dlib is a long one, and prints the table of docs/results.md.
+The test with dlib is a long one, and prints the accuracy and the step times.
 """
 
 import gzip

@@ -1,7 +1,7 @@
 """Tests `tutti train --elastic` between hosts that share no folder: firewalls, slow and long links, and an
 etcd that is protected or lost.
 
-Host 1 has etcd. Tests that print a pause give the figures of docs/results.md.
+Host 1 has etcd.
 """
 
 import json
