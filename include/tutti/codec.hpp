@@ -299,8 +299,7 @@ struct CodecDescriptor {
   /// "block=128". A slow test may try only the last setting that applies to it.
   std::vector<std::string> variants = {};
   /// An upper bound on the relative error, |error| / |sum|, of one sum of normally distributed gradients over
-  /// up to five ranks, with the default options. Above 0.5, the codec's residuals count as large; see
-  /// SyncOptions::uneven_data.
+  /// up to five ranks, with the default options.
   double max_error = 1;
 };
 

@@ -52,7 +52,7 @@ struct SyncOptions {
   /// docs/guides/gpus.md.
   ReducerOptions reducer = {};
   /// Whether ranks may run out of data at different steps; see Synchronizer::next_without_data(). The option
-  /// adds one small message to each exchange. Codecs with large residuals, such as `topk`, wait for that
+  /// adds one small message to each exchange. Codecs with residuals, such as `int4`, wait for that
   /// message; otherwise it overlaps with the exchange. It has no effect with ReducerOptions::shards.
   bool uneven_data = true;
   /// The number of values, such as the loss, that are summed with the gradients; see Synchronizer::totals().
