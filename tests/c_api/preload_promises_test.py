@@ -32,16 +32,19 @@ IN_CI = set(zip(itertools.cycle(PROMISES), CALLS))
 def test_a_call_keeps_a_promise(promise, call):
     compile_with("openmpi", "promises", link=None)
     survivors, error = PROMISES[promise]
-    preloading = ["env", f"LD_PRELOAD={BUILD / 'libtutti_preload.so'}"]
+    preloading = ["env", f"LD_PRELOAD={BUILD / 'libtutti_preload.so'}", "TUTTI_PRELOAD_REPORT=on"]
     with Job(Path("log")) as job:
         job.start(
             [*map(str, mpirun(3, "openmpi")), *RECOVERY, *preloading, "./promises", promise, call], Path()
         )
         job.wait_for("verdict: (kept|broken)", survivors)
-        job.processes[0].terminate()
+        if error:
+            job.processes[0].terminate()
         job.wait()
     assert job.log.count("verdict: kept") == survivors, job.log
     if error:
         assert len(re.findall(error, job.log)) >= survivors, job.log
     else:
         assert "error: " not in job.log
+        # MPI may give the same bits, so only the report shows that tutti has made both calls.
+        assert re.search(rf"MPI_{call.removesuffix('_block')}(\(_block\))?: 2 taken", job.log), job.log

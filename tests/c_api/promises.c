@@ -1,8 +1,8 @@
 // Checks one promise of docs/reference/guarantees.md for one call that the preloaded library takes.
 // Usage: mpirun -n 3 promises PROMISE CALL
 //
-// Each living rank prints its verdict, and then waits until the launcher ends, since MPI_Finalize may hang
-// after a failure.
+// Each living rank prints its verdict. After a failed call, it waits until the launcher ends, since
+// MPI_Finalize may hang then.
 #define _GNU_SOURCE
 #include <mpi.h>
 #include <signal.h>
@@ -110,5 +110,6 @@ int main(int argc, char* argv[]) {
   MPI_Comm_set_errhandler(MPI_COMM_WORLD, MPI_ERRORS_RETURN);
   call = argv[2];
   fprintf(stderr, "verdict: %s\n", keeps(argv[1]) ? "kept" : "broken");
-  pause();
+  if (strcmp(argv[1], "bits") != 0) pause();
+  return MPI_Finalize();
 }
