@@ -1,10 +1,13 @@
-"""Compiles the C programs of this directory with the compiler of an MPI library."""
+"""Compiles the C programs of this directory with an MPI library, and runs them with tutti preloaded."""
 
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 from programs import BUILD, ROOT, run
+
+FUNCTIONS = "Allreduce Reduce Reduce_scatter Allgather Alltoall Barrier".split()
 
 
 def compile_with(library, name, link="tutti_c"):
@@ -19,3 +22,15 @@ def compile_with(library, name, link="tutti_c"):
         *([f"-L{BUILD}", f"-Wl,-rpath,{BUILD}", f"-l{link}"] if link else []),
         *("-pthread", "-ldl", "-o", name),
     )
+
+
+def preloading(*before):
+    """Returns the words that start a program with the library, and with a report."""
+    files = [*before, BUILD / "libtutti_preload.so"]
+    return ["env", f"LD_PRELOAD={':'.join(map(str, files))}", "TUTTI_PRELOAD_REPORT=on"]
+
+
+def taken(report):
+    counts = {name: int(count) for name, count in re.findall(r"MPI_(\w+)\S*: (\d+) taken", report)}
+    assert list(counts) == FUNCTIONS, report
+    return counts

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from jobs import Job
-from mpi_programs import compile_with
+from mpi_programs import compile_with, preloading, taken
 from network import RECOVERY
-from programs import BUILD, mpirun
+from programs import mpirun
 
 CALLS = ["Allreduce", "Reduce", "Reduce_scatter", "Reduce_scatter_block", "Allgather", "Alltoall", "Barrier"]
 # For each promise, the number of ranks that survive, and the error that each of them prints.
@@ -32,10 +32,9 @@ IN_CI = set(zip(itertools.cycle(PROMISES), CALLS))
 def test_a_call_keeps_a_promise(promise, call):
     compile_with("openmpi", "promises", link=None)
     survivors, error = PROMISES[promise]
-    preloading = ["env", f"LD_PRELOAD={BUILD / 'libtutti_preload.so'}", "TUTTI_PRELOAD_REPORT=on"]
     with Job(Path("log")) as job:
         job.start(
-            [*map(str, mpirun(3, "openmpi")), *RECOVERY, *preloading, "./promises", promise, call], Path()
+            [*map(str, mpirun(3, "openmpi")), *RECOVERY, *preloading(), "./promises", promise, call], Path()
         )
         job.wait_for("verdict: (kept|broken)", survivors)
         if error:
@@ -47,4 +46,4 @@ def test_a_call_keeps_a_promise(promise, call):
     else:
         assert "error: " not in job.log
         # MPI may give the same bits, so only the report shows that tutti has made both calls.
-        assert re.search(rf"MPI_{call.removesuffix('_block')}(\(_block\))?: 2 taken", job.log), job.log
+        assert taken(job.log)[call.removesuffix("_block")] == 2, job.log

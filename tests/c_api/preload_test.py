@@ -1,27 +1,13 @@
 """An unchanged MPI program with the library of bridges/preload."""
 
-import re
 import sys
 from pathlib import Path
 
 import pytest
-from mpi_programs import compile_with
-from programs import BUILD, CONFIG, assert_line, assert_lines, execute, mpirun, run
+from mpi_programs import FUNCTIONS, compile_with, preloading, taken
+from programs import CONFIG, assert_line, assert_lines, execute, mpirun, run
 
 LONG = pytest.mark.long("mpi")
-FUNCTIONS = "Allreduce Reduce Reduce_scatter Allgather Alltoall Barrier".split()
-
-
-def preloading(*before):
-    """Returns the words that start a program with the library, and with a report."""
-    files = [*before, BUILD / "libtutti_preload.so"]
-    return ["env", f"LD_PRELOAD={':'.join(map(str, files))}", "TUTTI_PRELOAD_REPORT=on"]
-
-
-def taken(report):
-    counts = {name: int(count) for name, count in re.findall(r"MPI_(\w+)\S*: (\d+) taken", report)}
-    assert list(counts) == FUNCTIONS, report
-    return counts
 
 
 @pytest.mark.parametrize(
