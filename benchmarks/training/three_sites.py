@@ -51,7 +51,6 @@ SETTINGS = [
     "torchft:period=96:delay=40:outer-lr=0.7:outer-momentum=0.8",
     "post-local:period=128:no-return",
     "demo",
-    "demo:no-return",
     "powersgd:no-return",
     "ddp:fp16:no-return",
 ]
