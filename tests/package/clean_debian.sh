@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
 # Follows the installation instructions on a minimal Debian 12 made by debootstrap, as a new user who has a clone of HEAD.
 # Usage: clean_debian.sh [--keep FOLDER] [--deb FILE] [--wheel FILE] [--as-root] STEP…
-# For the first four steps, this user has GCC 16 and CMake 4.4 from .ci/toolchain.
-# Steps, which run in the given order on one system. Only the first five have sudo:
-#   demo   scripts/demo
-#   test   scripts/test, and scripts/test all
-#   pip    pip install . in a virtual environment, and a training run; PyTorch is a download of several gigabytes
+# For the first five steps, this user has GCC 16 and CMake 4.4 from .ci/toolchain.
+# Steps, which run in the given order on one system. Only the first six have sudo:
+#   demo   scripts/demo, with its time
+#   test   scripts/test, with its time
+#   all    scripts/test all
+#   pip    pip install from the clone's git URL, and a training run outside the clone; PyTorch is a download of several gigabytes
 #   deb    apt install of the package, the C and C++ examples against it, and its removal
 #   wheel  pip install of the wheel, without a compiler, and training runs; then the same under Debian's mpirun
 #   conda  the commands of docs/install.md for users without root
-#   conda-test  the same tests in that environment
+#   conda-test  both kinds of tests in that environment
 # Options:
 #   --keep FOLDER  keep the system in this folder, or continue with the one that is there
 #   --deb FILE     test this package, instead of building one on the host, which must then be Debian 12
@@ -21,16 +22,26 @@ set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/../../scripts/lib.sh"
 exec </dev/null
 
+# Runs a command of the README, which must not warn, and prints its time.
+quick_start() {
+  local TIMEFORMAT="== $1: %0R s, with %0U s + %0S s of CPU time"
+  time "$1" 2>&1 | tee ~/log
+  ! grep -iw warning ~/log
+}
+
 step_demo() {
   # CMake depends on procps, whose init script starts no server.
   services() { find /etc/init.d /etc/systemd/system ! -type d ! -name procps 2>/dev/null || true; }
   before=$(services)
-  scripts/demo
+  quick_start scripts/demo
   [ "$(services)" = "$before" ]
 }
 
 step_test() {
-  scripts/test
+  quick_start scripts/test
+}
+
+step_all() {
   scripts/test all
 }
 
@@ -41,8 +52,10 @@ step_pip() {
   # shellcheck source=/dev/null
   source ~/venv/bin/activate
   pip install --no-cache-dir torch
-  time pip install .
-  torchrun --standalone --nproc-per-node 2 examples/pytorch/synchronize.py
+  cp examples/pytorch/synchronize.py ~
+  cd
+  time pip install "git+file://$OLDPWD"
+  torchrun --standalone --nproc-per-node 2 synchronize.py
   tutti train --ranks 2 --epochs 1
   [ "$(tutti --version)" = "tutti $(pip show tutti-torch | sed -n 's/^Version: //p')" ]
 }
@@ -146,7 +159,7 @@ while [ $# -gt 0 ]; do
     --deb) deb=$(realpath -e "$2"); shift ;;
     --wheel) wheel=$(realpath -e "$2"); shift ;;
     --as-root) user=root ;;
-    demo|test|pip|deb|wheel|conda|conda-test) steps+=("$1") ;;
+    demo|test|all|pip|deb|wheel|conda|conda-test) steps+=("$1") ;;
     *) die "unknown argument '$1'; see the top of this file" ;;
   esac
   shift
@@ -191,8 +204,8 @@ for step in "${steps[@]}"; do
   if [[ $step != conda* ]]; then
     printf '%s\n' 'user ALL=(ALL) NOPASSWD: ALL' 'Defaults env_keep += "*_proxy DEBIAN_FRONTEND"' 'Defaults !fqdn' >"$system/etc/sudoers.d/user"
   fi
-  if [[ $step =~ ^(demo|test|pip|deb)$ ]]; then inside root '[ -e /usr/local/bin/c++ ] || /home/user/tutti/.ci/toolchain'; fi
+  if [[ $step =~ ^(demo|test|all|pip|deb)$ ]]; then inside root '[ -e /usr/local/bin/c++ ] || /home/user/tutti/.ci/toolchain'; fi
   begin=$SECONDS
-  inside $user "$(declare -f "step_$step"); cd /home/user/tutti; set -x; step_$step" || die "$step failed after $((SECONDS - begin)) s"
+  inside $user "$(declare -f quick_start "step_$step"); cd /home/user/tutti; set -x; step_$step" || die "$step failed after $((SECONDS - begin)) s"
   echo "== clean Debian: $step passed in $((SECONDS - begin)) s"
 done

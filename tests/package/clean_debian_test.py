@@ -1,4 +1,4 @@
-"""Runs each step of clean_debian.sh on a system of its own."""
+"""Runs the steps of clean_debian.sh, each group on a system of its own."""
 
 import pytest
 from programs import ROOT, run, run_or_skip
@@ -7,10 +7,9 @@ pytestmark = [pytest.mark.long("debian"), pytest.mark.timeout(10800)]
 
 
 @pytest.mark.parametrize(
-    "step",
+    "steps",
     [
-        "demo",
-        "test",
+        "demo test all",
         "pip",
         "deb",
         pytest.param("wheel", marks=pytest.mark.long("wheel")),
@@ -18,12 +17,12 @@ pytestmark = [pytest.mark.long("debian"), pytest.mark.timeout(10800)]
         pytest.param("conda-test", marks=pytest.mark.long("conda")),
     ],
 )
-def test_a_new_user_follows_the_instructions(step):
+def test_a_new_user_follows_the_instructions(steps):
     """The system of an interrupted test stays, so that the next run continues with its packages and
     its build."""
-    system, is_interrupted = f"/var/tmp/tutti-debian-{step}", False
+    system, is_interrupted = f"/var/tmp/tutti-debian-{steps.split()[0]}", False
     try:
-        run_or_skip(ROOT / "tests/package/clean_debian.sh", "--keep", system, step, timeout=10700)
+        run_or_skip(ROOT / "tests/package/clean_debian.sh", "--keep", system, *steps.split(), timeout=10700)
     except KeyboardInterrupt:
         is_interrupted = True
         raise
