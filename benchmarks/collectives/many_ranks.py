@@ -7,11 +7,13 @@ Usage, as root:
     benchmarks/collectives/many_ranks.py --ranks "16 64 256"
 
 The ranks run on simulated nodes. Bytes and packets are those that the busiest node sends, with headers and
-acknowledgements; a packet has up to 64 KiB, as before segmentation offload. The start lasts from the creation
-of the Session, or from MPI_Init, to the end of a barrier. Its CPU time includes polling, and so depends on
-the load of the machine. Descriptors and memory are those of the largest rank after the dense allreduce.
-Memory is the proportional set size of private and shared data, with the buffer. The daemons of mpirun count
-only in bytes and packets.
+acknowledgements; a packet has up to 64 KiB, as before segmentation offload. On an overloaded machine, TCP
+restarts its slow start between two calls, and then cuts a message into several packets.
+
+The start lasts from the creation of the Session, or from MPI_Init, to the end of a barrier. Its CPU time
+includes polling, and so depends on the load of the machine. Descriptors and memory are those of the largest
+rank after the dense allreduce. Memory is the proportional set size of private and shared data, with the
+buffer. The daemons of mpirun count only in bytes and packets.
 
 A tuning profile states a link of 10 Gbit/s, so that the load selects no algorithm. Without a profile, and
 always under mpirun, up to four nodes also send a few MiB to measure the network, whatever the job's size.
