@@ -90,3 +90,19 @@ TEST_CASE("the bandwidth for which a plan was chosen bounds later estimates") {
   check.note_plan({.seconds_per_byte = 1e-8});
   CHECK(check.doubts({.seconds_per_byte = 1e-7}));
 }
+
+TEST_CASE("a probe that passes a traffic shaper as a burst does not raise the confirmed bandwidth") {
+  const double seconds_per_byte = 8 / GENERATE(1e5, 1e6, 1e7, 1e8);
+  const double burst = GENERATE(16, 128, 1024) * 1024.0;
+  const double error = GENERATE(2.1, 5.0, 50.0);  // of the estimate
+  CAPTURE(seconds_per_byte, burst, error);
+  BandwidthCheck check;
+  check.trust(seconds_per_byte);
+  Job job{.latency = 0.025, .seconds_per_byte = error * seconds_per_byte};
+  const double transfer_seconds = GENERATE(0.01, 0.3);
+  REQUIRE(check.doubts(job));
+  check.probe(job, transfer_seconds, 0,
+              [&](double bytes) { return job.latency + std::max(0.0, bytes - burst) * seconds_per_byte; });
+  check.correct(job, transfer_seconds, 0);
+  CHECK(std::abs(job.seconds_per_byte / seconds_per_byte - 1) < 1e-6);
+}
