@@ -26,7 +26,7 @@ exec </dev/null
 quick_start() {
   local TIMEFORMAT="== $1: %0R s, with %0U s + %0S s of CPU time"
   time "$1" 2>&1 | tee ~/log
-  ! grep -iw warning ~/log
+  ! grep -i warning ~/log
 }
 
 step_demo() {
@@ -51,6 +51,7 @@ step_pip() {
   python3 -m venv ~/venv
   # shellcheck source=/dev/null
   source ~/venv/bin/activate
+  pip uninstall --yes tutti-torch  # of an earlier run
   pip install --no-cache-dir torch
   cp examples/pytorch/synchronize.py ~
   cd

@@ -9,7 +9,8 @@ pytestmark = [pytest.mark.long("debian"), pytest.mark.timeout(10800)]
 @pytest.mark.parametrize(
     "steps",
     [
-        "demo test all",
+        "demo test",  # as in the README
+        "test all",
         "pip",
         "deb",
         pytest.param("wheel", marks=pytest.mark.long("wheel")),

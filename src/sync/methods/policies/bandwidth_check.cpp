@@ -39,7 +39,6 @@ void BandwidthCheck::probe(const Job& job, double transfer_seconds, std::uint64_
     const auto is_last = [&] { return seconds >= long_enough || bytes >= largest_probe_bytes; };
     if (is_last()) seconds = std::min(seconds, time_transfer());  // one long wait must not decide
     if (is_last() || seconds <= confirmed_ * bytes) {
-      // A probe that beats the confirmed bandwidth may have passed a traffic shaper as a burst.
       trust(std::min(seconds / bytes, job.seconds_per_byte));
       break;
     }

@@ -15,10 +15,10 @@ namespace tutti::methods {
 /// *confirmed* bandwidth, and no plan may rest on it before a probe has tested it.
 ///
 /// A probe is an uncompressed allreduce that grows until it takes several times as long as the exchanges did.
-/// Waiting only adds time, so the link is at least as fast as the probe finds, up to the confirmed bandwidth.
-/// If that refutes the estimate, the excess time of the exchanges counts as Job::stall, which does not depend
-/// on their size. A refutation lasts until the stall has doubled, or until another probe would cost only a
-/// few percent of the training time.
+/// Waiting only adds time, so the link is at least as fast as the probe finds. If that refutes the estimate,
+/// the excess time of the exchanges counts as Job::stall, which does not depend on their size. A refutation
+/// lasts until the stall has doubled, or until another probe would cost only a few percent of the training
+/// time. A probe never raises the confirmed bandwidth, because it may pass a traffic shaper as a burst.
 ///
 /// This class never communicates or reads a clock. All arguments must be the same on all ranks.
 class BandwidthCheck {
