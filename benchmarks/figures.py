@@ -238,8 +238,8 @@ def phrases():
     demo, test = read("quick-start")[1]
     return {
         "README.md": [
-            f"the demo takes about {demo['seconds'] / 60:.0f} minutes",
-            f"the tests take about {test['seconds'] / 60:.0f} more",
+            f"the demo takes about {demo['seconds'] / 60:.0f} minutes ({demo['cpu_minutes']} of CPU time)",
+            f"the tests take about {test['seconds'] / 60:.0f} more ({test['cpu_minutes']} of CPU time)",
             f"an {machine}",
             f"{mean_ratio(near):.2f} times as fast",
             f"{mean_ratio(operations_in('near', ['allreduce'])):.2f}",
