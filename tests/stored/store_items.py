@@ -1,6 +1,7 @@
 """The stores of `tutti train --elastic`, in a directory and in etcd."""
 
 import json
+import os
 import shlex
 from pathlib import Path
 
@@ -47,13 +48,23 @@ def read_finished(item):
     return continued("run", saved)
 
 
+def install_default_secret():
+    """A store in etcd opens only with the default secret of its user, so all releases share this one."""
+    config = Path("../config").resolve()
+    (config / "tutti").mkdir(mode=0o700, parents=True, exist_ok=True)
+    (config / "tutti/secret").write_text("the secret of the stored files, which protects nothing\n")
+    os.environ["XDG_CONFIG_HOME"] = str(config)  # only in the process of the private node
+
+
 def write_etcd(item):
+    install_default_secret()
     with etcd.server():
         write_elastic(item, ETCD_STORE)
         Path("etcd.json").write_text(json.dumps(etcd.dump(), indent=1) + "\n")
 
 
 def read_etcd(item):
+    install_default_secret()
     with etcd.server():
         etcd.load(json.loads(Path("etcd.json").read_text()))
         return read_elastic(item, ETCD_STORE)

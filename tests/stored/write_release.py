@@ -23,7 +23,7 @@ sys.path[:0] = [str(BUILD / "python"), str(ROOT / "tests/torch")]
 
 
 @pytest.mark.parametrize("item", MISSING, ids=lambda item: item.name)
-def test_add(item, tmp_path):
+def test_add(item, tmp_path, monkeypatch):
     files = tmp_path / "files"
     files.mkdir()
     kinds.write(item, files)
@@ -31,6 +31,8 @@ def test_add(item, tmp_path):
         for path in (tmp_path, ROOT, BUILD):
             assert os.fsencode(path) not in file.read_bytes(), f"{file} names a directory of this machine"
 
+    # The tests of later releases do not have the configuration of this run, such as its default secret.
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "other-config"))
     outcome = kinds.read(item, files, tmp_path / "first")
     # An outcome that differs from run to run would make the tests fail at random.
     assert_same_outcome(kinds.read(item, files, tmp_path / "second"), outcome, item.tolerance / 10)
