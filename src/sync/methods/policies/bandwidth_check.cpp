@@ -14,8 +14,8 @@ void BandwidthCheck::trust(double seconds_per_byte) {
   confirmed_ = std::max(confirmed_, seconds_per_byte);
 }
 
-void BandwidthCheck::note_plan(const Job& job) {
-  confirmed_ = std::min(confirmed_, job.seconds_per_byte);
+void BandwidthCheck::note_plan(double seconds_per_byte) {
+  confirmed_ = std::min(confirmed_, seconds_per_byte);
 }
 
 bool BandwidthCheck::doubts(const Job& job) const {

@@ -18,7 +18,8 @@ namespace tutti::methods {
 /// Waiting only adds time, so the link is at least as fast as the probe finds. If that refutes the estimate,
 /// the excess time of the exchanges counts as Job::stall, which does not depend on their size. A refutation
 /// lasts until the stall has doubled, or until another probe would cost only a few percent of the training
-/// time. A probe never raises the confirmed bandwidth, because it may pass a traffic shaper as a burst.
+/// time. A probe never raises the confirmed bandwidth, because it may pass a traffic shaper as a burst. Such
+/// a probe can refute a correct estimate, but it is short, and so is its refutation.
 ///
 /// This class never communicates or reads a clock. All arguments must be the same on all ranks.
 class BandwidthCheck {
@@ -33,9 +34,9 @@ class BandwidthCheck {
 
   /// Accepts a measurement that was long enough to need no probe.
   void trust(double seconds_per_byte);
-  /// Call it when a plan has been chosen for `job`. A higher bandwidth than the confirmed one needs no probe,
-  /// and becomes the bound for later estimates.
-  void note_plan(const Job& job);
+  /// Call it with the time per byte for which a plan has been chosen. A higher bandwidth than the confirmed
+  /// one needs no probe, and becomes the bound for later estimates.
+  void note_plan(double seconds_per_byte);
 
   bool doubts(const Job& job) const;
 

@@ -60,9 +60,10 @@ Job Replanner::job_to_plan_for(const Plan& current, const Review& review) const 
   return job;
 }
 
-void Replanner::note_planned_link(const Plan& current, const Review& review) {
+double Replanner::note_planned_link(const Plan& current, const Review& review) {
   newcomer_limit_ = newcomer_limit_of(job_to_plan_for(current, review));
   planned_seconds_per_byte_ = trusted_seconds_per_byte(current, review);
+  return planned_seconds_per_byte_;
 }
 
 void Replanner::begin_plan() {

@@ -87,9 +87,9 @@ class Replanner {
   /// newcomers, and its constraints exclude the plans to which the run cannot change now.
   Job job_to_plan_for(const Plan& current, const Review& review) const;
 
-  /// Records the bandwidth for which the next plan was chosen, so that later reviews can detect an overload.
-  /// `current` is still the old plan.
-  void note_planned_link(const Plan& current, const Review& review);
+  /// Records and returns the time per byte for which the next plan was chosen, so that later reviews can
+  /// detect an overload. `current` is still the old plan.
+  double note_planned_link(const Plan& current, const Review& review);
   /// Resets the counters that belong to one plan. Call this function whenever a new plan takes effect.
   void begin_plan();
 

@@ -444,8 +444,7 @@ class PlanningStepper final : public Stepper {
     // SGD wins under that assumption, because the measurement creates communicators, which cost GPU memory.
     if (methods::plan_for(job, policy_).is_local) meter_.measure_replicas(policy_.largest_replica);
     job.replicas = replanner_.job_to_plan_for(plan_, last_review()).replicas;
-    replanner_.note_planned_link(plan_, last_review());
-    meter_.note_planned_link();
+    meter_.note_planned_link(replanner_.note_planned_link(plan_, last_review()));
     const methods::StepTimes& steps = job.with(ReplicaScope::rank).steps;
     const double latency = job.latency + job.stall;
     const std::string reason = fmt::format(

@@ -85,8 +85,9 @@ class JobMeter : private base::NonCopyable {
   /// measure_idle_link(). Collective.
   void measure_replicas(methods::ReplicaScope largest);
 
-  /// Records that the next plan has been chosen for job().
-  void note_planned_link() { check_.note_plan(job_); }
+  /// Records that the next plan has been chosen for this time per byte. It differs from that of job() while
+  /// the Replanner takes the measurements for bursts.
+  void note_planned_link(double seconds_per_byte) { check_.note_plan(seconds_per_byte); }
 
   /// Forgets the exchanges of the previous plan.
   void begin_plan();

@@ -205,3 +205,11 @@ TEST_CASE("a pace that the program enables during the run counts from the next r
   CHECK(run.reviews_until_change(review) == 2);
   CHECK(run.plan.is_local);
 }
+
+TEST_CASE("a bandwidth that may come from bursts is not reported as the planned one") {
+  PlannedRun run(review_of(slow_link));
+  const Review overloaded = review_of(very_slow_link);
+  REQUIRE(run.reviews_until_change(overloaded) == 2);
+  const double planned = run.replanner.note_planned_link(run.plan, review_of(fast_link));
+  CHECK(std::abs(planned / overloaded.job.seconds_per_byte - 1) < 1e-6);
+}
