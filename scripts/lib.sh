@@ -6,6 +6,9 @@ jobs=$(nproc 2>/dev/null || echo 2)
 
 die() { echo "$(basename "$0"): $*" >&2; exit 1; }
 
+# timed COMMAND…: runs a command, and prints its time.
+timed() { local TIMEFORMAT="== $*: %0R s; CPU time: %0U s user, %0S s system"; time "$@"; }
+
 # cached BUILD VARIABLE: prints the value that a variable of CMake has in a build directory, if any.
 cached() { sed -n "s/^$2:[A-Z]*=//p" "$1/CMakeCache.txt" 2>/dev/null || true; }
 

@@ -24,8 +24,7 @@ exec </dev/null
 
 # Runs a command of the README, which must not warn, and prints its time.
 quick_start() {
-  local TIMEFORMAT="== $1: %0R s, with %0U s + %0S s of CPU time"
-  time "$1" 2>&1 | tee ~/log
+  timed "$1" 2>&1 | tee ~/log
   ! grep -i warning ~/log
 }
 
@@ -207,6 +206,6 @@ for step in "${steps[@]}"; do
   fi
   if [[ $step =~ ^(demo|test|all|pip|deb)$ ]]; then inside root '[ -e /usr/local/bin/c++ ] || /home/user/tutti/.ci/toolchain'; fi
   begin=$SECONDS
-  inside $user "$(declare -f quick_start "step_$step"); cd /home/user/tutti; set -x; step_$step" || die "$step failed after $((SECONDS - begin)) s"
+  inside $user "$(declare -f timed quick_start "step_$step"); cd /home/user/tutti; set -x; step_$step" || die "$step failed after $((SECONDS - begin)) s"
   echo "== clean Debian: $step passed in $((SECONDS - begin)) s"
 done
