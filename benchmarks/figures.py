@@ -169,12 +169,9 @@ def three_sites():
     lines = []
     for setting, runs in settings.items():
         pause = median(run.get("pause") or 0 for run in runs)
-        remarks = ["The killed site does not return."] if "no-return" in setting else []
-        remarks += dict.fromkeys(run["remark"] for run in runs if "remark" in run)
+        remark = "The killed site does not return." if "no-return" in setting else ""
         pause_cell = f"{pause:.{1 if pause < 10 else 0}f}" if pause else ""
-        lines.append(
-            [method_of(runs[0]), len(runs), time_to_target(runs, target), pause_cell, " ".join(remarks)]
-        )
+        lines.append([method_of(runs[0]), len(runs), time_to_target(runs, target), pause_cell, remark])
     headings = ["Method", "Seeds", f"Seconds to a loss of {target}", "Longest pause after the kill (s)"]
     return with_origins(markdown_table([*headings, "Remarks"], lines), "three-sites")
 
