@@ -15,11 +15,12 @@ namespace tutti::methods {
 /// *confirmed* bandwidth, and no plan may rest on it before a probe has tested it.
 ///
 /// A probe is an uncompressed allreduce that grows until it takes several times as long as the exchanges did.
-/// Waiting only adds time, so the link is at least as fast as the probe finds. If that refutes the estimate,
-/// the excess time of the exchanges counts as Job::stall, which does not depend on their size. A refutation
-/// lasts until the stall has doubled, or until another probe would cost only a few percent of the training
-/// time. A probe never raises the confirmed bandwidth, because it may pass a traffic shaper as a burst. Such
-/// a probe can refute a correct estimate, but it is short, and so is its refutation.
+/// Waiting only adds time, so a fast probe refutes the estimate. The excess time of the exchanges then counts
+/// as Job::stall, which does not depend on their size. A refutation lasts until the stall has doubled, or
+/// until another probe would cost only a few percent of the training time.
+///
+/// A probe may pass a traffic shaper as a burst, so it never raises the confirmed bandwidth. It should follow
+/// an exchange at once: if the shaper has slowed that exchange down, it has then no burst left to grant.
 ///
 /// This class never communicates or reads a clock. All arguments must be the same on all ranks.
 class BandwidthCheck {

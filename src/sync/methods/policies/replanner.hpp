@@ -50,8 +50,7 @@ inline Plan with_less_compression(const Plan& plan) {
 /// - A **return to bsp** discards the outer momentum, so each return needs four times as many reviews as the
 ///   previous return.
 /// - If the backward pass hides the allreduce of bsp, only a **trial of less compression** can show whether
-/// the
-///   link has spare bandwidth. Each failed trial makes the wait for the next trial four times as long.
+///   the link has spare bandwidth. Each failed trial makes the wait for the next trial four times as long.
 /// - A traffic shaper lets short **bursts** pass at full speed, so the link seems fast whenever the exchanges
 ///   are small. After a plan has overloaded the link, a higher bandwidth is trusted only after many reviews.
 ///

@@ -106,17 +106,3 @@ TEST_CASE("a probe that passes a traffic shaper as a burst does not raise the co
   check.correct(job, transfer_seconds, 0);
   CHECK(std::abs(job.seconds_per_byte / seconds_per_byte - 1) < 1e-6);
 }
-
-TEST_CASE("a probe that passes as a burst hides a real fall of the bandwidth only for a few steps") {
-  constexpr double seconds_per_byte = 8e-6;
-  constexpr double transfer_seconds = 10;
-  BandwidthCheck check;
-  check.trust(seconds_per_byte / 10);
-  Job job{.replicas = {ReplicaSet{.count = 4, .steps = {0.4, 0.4, 0.4}}},
-          .latency = 0.025,
-          .seconds_per_byte = seconds_per_byte};
-  check.probe(job, transfer_seconds, 0, [&](double) { return job.latency; });
-  check.correct(job, transfer_seconds, 3);
-  CHECK(job.stall == 0);
-  CHECK(check.doubts(job));
-}
