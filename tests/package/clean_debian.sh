@@ -51,7 +51,7 @@ step_pip() {
   # shellcheck source=/dev/null
   source ~/venv/bin/activate
   pip uninstall --yes tutti-torch  # of an earlier run
-  pip install --no-cache-dir torch
+  pip install --no-cache-dir 'torch==2.16.*'
   cp examples/pytorch/synchronize.py ~
   cd
   time pip install "git+file://$OLDPWD"
