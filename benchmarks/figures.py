@@ -232,11 +232,13 @@ def phrases():
     worst = min(each["ratio"] for each in near)
     slow = seconds_to_target()
     sites = {result["library"]: result["ms"] for result in read("slow-link-sites")[1]}
-    demo, test = read("quick-start")[1]
+    (demo, demo_cpu), (test, test_cpu) = (
+        (round(run["seconds"] / 60), round(run["cpu_seconds"] / 60)) for run in read("quick-start")[1]
+    )
     return {
         "README.md": [
-            f"the demo takes about {demo['seconds'] / 60:.0f} minutes ({demo['cpu_minutes']} of CPU time)",
-            f"the tests take about {test['seconds'] / 60:.0f} more ({test['cpu_minutes']} of CPU time)",
+            f"the demo takes about {demo} minutes ({demo_cpu} CPU-minutes)",
+            f"the tests take about {test} more ({test_cpu} CPU-minutes)",
             f"an {machine}",
             f"{mean_ratio(near):.2f} times as fast",
             f"{mean_ratio(operations_in('near', ['allreduce'])):.2f}",

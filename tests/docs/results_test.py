@@ -37,4 +37,4 @@ def test_each_table_of_results_names_its_commit_and_date():
     paragraphs_after_tables = re.findall(r"\|\n(?:<!-- end -->\n)?\n(.*)", page)
     assert len(paragraphs_after_tables) == len(re.findall(r"^\|---", page, re.MULTILINE)) > 0
     for text in paragraphs_after_tables:
-        assert re.match(r"Measured (at|before) commits? [0-9a-f]{8}.*\d{4}-\d\d-\d\d.* cores", text)
+        assert re.match(r"Measured at commit [0-9a-f]{8}.*\d{4}-\d\d-\d\d.* cores", text)

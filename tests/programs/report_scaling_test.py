@@ -219,13 +219,12 @@ def test_the_stated_price_in_convergence_is_that_of_the_linked_tables():
         return price, {cells[1].strip(" `"): cells for cells in (row.split("|") for row in rows)}
 
     price, tasks = table_of("--sync local:period=8 --codec int4")
-    kept = [
-        min(float(cells[column].split("(")[1].strip(") ")) for cells in tasks.values()) for column in (7, 8)
-    ]
-    assert len(tasks) == 8 and f"at least {100 * kept[0]:.0f} % and {100 * kept[1]:.0f} %" in price
+    at_usual_rates = [cells for name, cells in tasks.items() if "--lr" not in name]
+    kept = [round(100 * min(float(cells[column]) for cells in at_usual_rates)) for column in (7, 8, 9)]
+    assert list(map(int, re.findall(r"(\d+) %", price))) == kept
     price, codecs = table_of("--codec int8")
     lost = {name: -float(cells[3]) for name, cells in codecs.items()}
-    assert max(lost["bf16"], lost["int8"], lost["int4"]) < 0.3 and f"up to {max(lost.values()):.1f}" in price
+    assert max(lost["bf16"], lost["int8"], lost["int4"]) < 0.5 and f"up to {max(lost.values()):.1f}" in price
 
 
 def test_poor_scaling_is_a_finding_with_its_cause_and_cure():

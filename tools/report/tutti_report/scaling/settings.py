@@ -9,7 +9,7 @@ from ..content import Setting, size
 from .findings import CLEARLY_FASTER, is_affected
 from .node_count import advised_step, measured_steps
 from .results import Result, ScalingRun, Sweep, Workload, large
-from .variants import CODECS, is_exact, is_steady, method_of, options_of, recommended
+from .variants import is_exact, is_steady, method_of, options_of, recommended
 
 WINNING_SIZES = 3  # consecutive sizes at which another algorithm must win, unless these are the large sizes
 
@@ -40,22 +40,17 @@ def training_lines(result: Result) -> list[str]:
 def price_of(options: str) -> tuple[str, str]:
     """Says what these options of `tutti train` cost in convergence, and where the table is."""
     if "--sync local" in options:
-        codec = options.partition("--codec ")[2].partition(":")[0]
-        others = (
-            "Longer periods"
-            if codec in CODECS
-            else f"Longer periods and {codec}, which that test does not cover,"
-        )
         return (
-            "Local SGD changes the convergence. On our eight test tasks, periods of 4 and 32 steps with int4 "
-            "kept at least 33 % and 14 % of what synchronous SGD gains over a single rank. They kept the "
-            "least in a short fine-tuning run, which needs scale-rate=on. "
-            f"{others} can cost more, and a learning rate that is already high can diverge.",
+            "Local SGD changes the convergence. On our test tasks, periods of 4 and 16 steps with int4 kept "
+            "at least 33 % and 30 % of what synchronous SGD gains over a single rank, and a period of 4 with "
+            "blocktopk at least 11 %. They kept the least in a short fine-tuning run, which needs "
+            "scale-rate=on. Longer periods can cost more, and a learning rate that is already high can "
+            "diverge.",
             "results.md#kinds-of-models",
         )
     return (
-        "Compression can change the convergence. In our test, bf16, int8 and int4 each lost less than 0.3 "
-        "percentage points of accuracy, and topk up to 1.7.",
+        "Compression can change the convergence. In our test, bf16, int8 and int4 each lost less than 0.5 "
+        "percentage points of accuracy, and topk up to 1.4.",
         "results.md#accuracy-with-compression",
     )
 
