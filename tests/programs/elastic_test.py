@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from jobs import Job, first_steps, hash_in, read_checkpoint, saved_step, train, wait_for
-from launchers import free_port
+from ports import free_port
 from programs import FAKE_TUTTI, TUTTI, Background
 
 SHARDS = ("--shards", 16)

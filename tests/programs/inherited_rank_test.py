@@ -5,7 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from launchers import free_port, slurm_variables
+from launchers import slurm_variables
+from ports import free_port
 from programs import BUILD, TUTTI, Background, mpirun, run
 
 TRAIN = [str(TUTTI), "train", "--model", "4", "--steps", "2", "--output-dir", ""]

@@ -5,7 +5,6 @@ import os
 import random
 import re
 import signal
-import socket
 import struct
 import time
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 from jobs import Job, hash_in
 from network import Hosts
+from ports import free_port
 from programs import TUTTI, Background, run
 from waiting import wait_until
 
@@ -110,8 +110,7 @@ def test_a_limit_on_shared_memory_does_not_end_the_job(prefix, shares):
 
 
 def test_different_files_with_the_same_path_are_still_noticed():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        group = {"WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": server.getsockname()[1]}
+    group = {"WORLD_SIZE": 2, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
     ranks = []
     for rank in range(2):
         Path(str(rank)).mkdir()

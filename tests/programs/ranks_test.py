@@ -3,13 +3,13 @@
 import os
 import re
 import signal
-import socket
 import subprocess
 from pathlib import Path
 
 import pytest
 from jobs import ranks_in
 from launchers import slurm_variables
+from ports import free_port
 from programs import TUTTI, Background, assert_line, processes_in, run, wait_for_no_process
 
 TRAIN = [TUTTI, "train"]
@@ -29,12 +29,7 @@ def start_slow_job(ranks, **options):
 def test_the_variables_of_torchrun_give_the_same_model():
     output = run(*TRAIN, "--ranks", 3, "--steps", 40, "--output-dir", "run")
     assert "bit-identical on 3 ranks" in output
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        variables = {
-            "WORLD_SIZE": "3",
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(server.getsockname()[1]),
-        }
+    variables = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     command = [*TRAIN, "--steps", 40, "--output-dir", "other"]
     # Rank 0 starts last, and serves the store, since no launcher does.
     others = [Background(*command, env=variables | {"RANK": rank}, log=f"log{rank}") for rank in "21"]

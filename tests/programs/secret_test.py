@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from elastic_test import real_etcd
 from jobs import hash_in
-from launchers import free_port, slurm_variables
+from launchers import slurm_variables
+from ports import free_port
 from programs import CONFIG, TUTTI, Background, mpirun, run, text_of
 
 pytestmark = pytest.mark.skipif(not CONFIG.has_tls, reason="needs OpenSSL")

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from jobs import Job
-from launchers import free_port
+from ports import free_port
 from programs import execute
 
 

@@ -5,11 +5,11 @@ import json
 import os
 import re
 import signal
-import socket
 import struct
 import subprocess
 from pathlib import Path
 
+from ports import free_port
 from waiting import wait_until
 
 # Not taken from programs.py, since kills.py has no pytest.
@@ -160,8 +160,7 @@ class Job:
 
         `variables` maps ranks to additional variables.
         """
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            port = server.getsockname()[1]
+        port = free_port()
         for rank, folder in enumerate(folders):
             own = {
                 "RANK": str(rank),

@@ -4,7 +4,6 @@ import contextlib
 import ctypes
 import json
 import os
-import secrets
 import socket
 import subprocess
 import sys
@@ -36,17 +35,6 @@ descriptors = [int(os.environ.get("PMI_FD", 0)), *namespaces]
 socket.send_fds(test, [json.dumps(dict(os.environ)).encode()], descriptors)
 test.recv(1)
 """
-
-
-def free_port():
-    """Returns a port below Linux's ephemeral range.
-
-    One from that range could go to any other socket before the test listens on it.
-    """
-    while True:
-        port = 10_000 + secrets.randbelow(10_000)
-        with contextlib.suppress(OSError), socket.create_server(("", port)):
-            return port
 
 
 def slurm_variables(rank, tasks_per_node, job=1, hosts="localhost"):

@@ -13,7 +13,7 @@ import tempfile
 
 import pytest
 import torch
-from launchers import free_port
+from ports import free_port
 from programs import ROOT
 from ranks import run_ranks, seconds
 from torch import distributed

@@ -96,12 +96,13 @@ def message_pending(rank):
 
 def child_exits(rank):
     """Rank 0 also runs the server of the store, which the child must leave alone."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = torch.tensor(free.getsockname()[1])
-    distributed.broadcast(port, 0)
-    distributed.destroy_process_group()
-    distributed.init_process_group("tutti", f"tcp://127.0.0.1:{port.item()}", seconds(PATIENCE), 2, rank)
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        port = torch.tensor(reservation.getsockname()[1])
+        distributed.broadcast(port, 0)
+        distributed.destroy_process_group()
+        distributed.init_process_group("tutti", f"tcp://127.0.0.1:{port.item()}", seconds(PATIENCE), 2, rank)
     kept.append(distributed.irecv(received := torch.zeros(1), 1 - rank))
     distributed.all_reduce(torch.ones(1), async_op=True).wait()
     for destroys in (False, True):

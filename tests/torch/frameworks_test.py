@@ -6,7 +6,6 @@ import os
 import pathlib
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import typing
@@ -14,16 +13,16 @@ import warnings
 
 import pytest
 import torch
+import tutti_torch
 from kills_test import die, kill_in_save
 from membership_test import Processes
 from parallelism_test import OVER_TCP
+from ports import free_port
 from programs import ROOT
 from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from sites_test import start_site
 from synchronize_test import require_equal_replicas, values
 from torch import distributed
-
-import tutti_torch
 
 transformers = pytest.importorskip("transformers")
 tokenizers = pytest.importorskip("tokenizers")
@@ -633,8 +632,6 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
     (tmp_path / "text").write_text(" ".join(map(str, ROWS.flatten().tolist())))
 
     def finetune(steps):
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            port = server.getsockname()[1]
         command = [
             sys.executable,
             ROOT / "examples/pytorch/finetune.py",
@@ -648,7 +645,7 @@ def test_the_example_continues_on_hosts_with_separate_folders(tmp_path):
             "LOCAL_RANK": "0",
             "LOCAL_WORLD_SIZE": "1",
             "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(port),
+            "MASTER_PORT": str(free_port()),
         }
         ranks = [
             subprocess.Popen(command, cwd=host, env={**os.environ, **variables, "RANK": str(rank)})

@@ -10,7 +10,8 @@ import sys
 
 import pytest
 import torch
-from launchers import free_port, slurm_variables
+from launchers import slurm_variables
+from ports import free_port
 from network import Hosts
 from programs import ANY_FAILURE, BUILD, NO_GRACE_PERIOD, ROOT, assert_lines, mpirun, run
 from ranks import PATIENCE, PROCESSES, in_forked_child, over_mpi, run_ranks, seconds, wait_until

@@ -1,6 +1,9 @@
 #include "bootstrap/rendezvous.hpp"
 
+#include <unistd.h>
+
 #include <algorithm>
+#include <cstdint>
 #include <future>
 #include <latch>
 #include <string>
@@ -26,6 +29,19 @@ net::Address endpoint(MemoryStore& store) {
   std::string stored;
   REQUIRE(transport::eventually([&] { return !(stored = store.functions().get("rank 0")).empty(); }));
   return {"127.0.0.1", net::Contact::decode(stored.substr(net::Credentials::token_size + 1)).port};
+}
+
+/// Listens on a port that Linux never chooses by itself, so that no other test gets it while it is released.
+net::Socket listen_below_ephemeral_ports() {
+  for (int port = 3000 + getpid() % 6000; port < 10'000; ++port) {
+    try {
+      return net::Socket::listen({"127.0.0.1", static_cast<std::uint16_t>(port)});
+    } catch (const SystemError&) {
+      continue;
+    }
+  }
+  FAIL("no port is free");
+  return {};
 }
 
 bool is_ready(const std::future<AddressBook>& rendezvous) {
@@ -165,6 +181,7 @@ TEST_CASE("a store may hold the key of an earlier attempt, or garbage, and rank 
   meet_again();
   const std::string stale = store.functions().get("rank 0");
   const net::Address old_address = endpoint(store);
+  const net::Socket reservation = net::Socket::reserve(old_address, false);
   meet_again();
   for (const std::string& garbage : {std::string("127.0.0.1:9\nmachine\nnode7"), std::string(500, '[')}) {
     store.functions().put("rank 0", garbage);
@@ -287,7 +304,7 @@ TEST_CASE("of those who reserve a port at the same moment, one gets it", "[slow]
   net::Socket client;
   net::Address address;
   {
-    net::Socket listener = net::Socket::listen({"127.0.0.1", 0});
+    net::Socket listener = listen_below_ephemeral_ports();
     address = listener.local();
     if (has_lingering_connection) {
       client = net::Socket::connect(address, Seconds(60));

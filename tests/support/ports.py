@@ -1,0 +1,16 @@
+"""Chooses ports for the jobs and servers that tests start."""
+
+import contextlib
+import secrets
+import socket
+
+
+def free_port():
+    """Returns a port below Linux's ephemeral range.
+
+    Linux can give a port of that range to another test at any time. One of the two tests would then fail.
+    """
+    while True:
+        port = 10_000 + secrets.randbelow(10_000)
+        with contextlib.suppress(OSError), socket.create_server(("", port)):
+            return port
