@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Uses an installed or unpacked package: builds its C and C++ examples with pkg-config and with CMake, and runs them and the program.
-# Usage: use_installed.sh PREFIX
+# Then it preloads the library into an MPI program, which is the only step that needs the headers of MPI.
+# Usage: use_installed.sh PREFIX [--without-mpi-headers]
 set -euxo pipefail
 prefix=$(realpath "$1")
 examples=$prefix/share/tutti/examples
@@ -29,13 +30,14 @@ for program in {c,cpp}_{pkg_config,cmake}; do
   run-mpi 2 "./$program" | grep -Fx 'average over 2 ranks: 0.5'
 done
 
+tutti train --ranks 2 --epochs 2 --output-dir run | grep 'bit-identical on 2 ranks'
+tutti report run
+tutti-scaling --ranks 2 --kinds bench --bench "-e 4K" | grep "wrote scaling.html"
+
+if [ "${2:-}" = --without-mpi-headers ]; then exit; fi
 cat >barrier.c <<'TEXT'
 #include <mpi.h>
 int main(void) { return MPI_Init(0, 0) || MPI_Barrier(MPI_COMM_WORLD) || MPI_Finalize(); }
 TEXT
 mpicc barrier.c -o barrier
 run-mpi 2 env LD_PRELOAD=libtutti_preload.so TUTTI_PRELOAD_REPORT=on ./barrier 2>&1 | grep 'MPI_Barrier: 1 taken'
-
-tutti train --ranks 2 --epochs 2 --output-dir run | grep 'bit-identical on 2 ranks'
-tutti report run
-tutti-scaling --ranks 2 --kinds bench --bench "-e 4K" | grep "wrote scaling.html"
