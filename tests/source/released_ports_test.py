@@ -1,4 +1,4 @@
-"""Checks that no test lets Linux choose a port, releases it, and passes it on for later use."""
+"""Finds tests in Python that read the port of a socket which they cannot keep open for a later server."""
 
 from programs import ROOT
 

@@ -6,11 +6,11 @@ import socket
 
 
 def free_port():
-    """Returns a port below Linux's ephemeral range.
+    """Returns a port below Linux's ephemeral range, and below those that tutti derives from a job's name.
 
-    Linux can give a port of that range to another test at any time. One of the two tests would then fail.
+    Another test can get one of those ports at any time. One of the two tests would then fail.
     """
     while True:
-        port = 10_000 + secrets.randbelow(10_000)
+        port = 10_000 + secrets.randbelow(5_000)
         with contextlib.suppress(OSError), socket.create_server(("", port)):
             return port

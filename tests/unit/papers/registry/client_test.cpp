@@ -97,8 +97,9 @@ TEST_CASE("a registry listens on the given address, and needs a secret if other 
 
 TEST_CASE("a registry that stops is an error after the timeout; one that restarts is not") {
   Registry registry({.alpha = 1});
-  auto server = std::make_unique<Server>(registry, registry::ServerOptions{});
-  const net::Address address = server->address();
+  const net::Socket reservation = net::Socket::reserve({"127.0.0.1", 0}, false);
+  const net::Address address = reservation.local();
+  auto server = std::make_unique<Server>(registry, registry::ServerOptions{.address = address});
   Client client({.address = address, .timeout = Seconds(0.3)});
   CHECK_THROWS_WITH(client.pull(), ContainsSubstring("join the registry at " + address.text()));
   client.join(identity, ones);
