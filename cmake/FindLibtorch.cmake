@@ -39,7 +39,7 @@ elseif(Libtorch_ROOT)
 elseif(SKBUILD)
   string(CONCAT Libtorch_PROBLEM "${Python_EXECUTABLE} has no PyTorch. tutti is compiled for the PyTorch that you use, so install that "
                 "first: pip install torch. If you have, your installer hides it from the build: add --no-build-isolation, after "
-                "pip install scikit-build-core")
+                "pip install --upgrade scikit-build-core")
 elseif(Python_Interpreter_FOUND)
   set(Libtorch_PROBLEM "${Python_EXECUTABLE} has no PyTorch, so select another Python with -DPython_EXECUTABLE=FILE")
 else()
