@@ -61,6 +61,7 @@ step_pip() {
 }
 
 step_deb() {
+  if dpkg --status libopenmpi-dev &>/dev/null; then sudo apt-get purge -qy --autoremove libopenmpi-dev; fi  # of an earlier run
   # Depends alone must be enough for the program, and Recommends for run-mpi and `tutti report`.
   sudo apt-get install -qy --no-install-recommends /tmp/tutti.deb
   tutti train --ranks 2 --epochs 1
