@@ -43,9 +43,9 @@ def price_of(options: str) -> tuple[str, str]:
         return (
             "Local SGD changes the convergence. On our 9 test tasks at their usual learning rates, periods "
             "of 4 and 16 steps with int4 kept at least 33 % and 30 % of what synchronous SGD gains over a "
-            "single rank, and a period of 4 with blocktopk at least 11 %. They kept the least in a short "
-            "fine-tuning run, which needs scale-rate=on. Longer periods and codecs that lose more than int4 "
-            "can cost more, and a learning rate that is already high can diverge.",
+            "single rank, and a period of 4 with blocktopk:values=2bit:density=0.15 at least 11 %. They "
+            "kept the least in a short fine-tuning run, which needs scale-rate=on. Longer periods and codecs "
+            "that lose more can cost more, and a learning rate that is already high can diverge.",
             "results.md#kinds-of-models",
         )
     return (
