@@ -85,7 +85,7 @@ step_wheel() {
   pip uninstall --yes tutti-torch
   pip install --no-cache-dir --no-compile 'torch==2.16.*' /tmp/tutti_torch-*-manylinux_2_28_*.whl
   [ -z "$(command -v c++ mpirun)" ]
-  [ "$(printf '%s\n' ~/venv/lib/*/site-packages/tutti_torch.libs/* | sed 's|.*/||; s/-.*//' | xargs)" = "libcrypto libfmt libhwy libssl" ]
+  [ "$(printf '%s\n' ~/venv/lib/*/site-packages/tutti_torch.libs/* | sed 's|.*/||; s/-.*//' | xargs)" = "libcrypto libfmt libhwy libssl libutf8proc" ]
   torchrun --standalone --nproc-per-node 2 examples/pytorch/synchronize.py
   tutti train --ranks 2 --epochs 1
   sudo apt-get install -qy --no-install-recommends openmpi-bin
