@@ -34,14 +34,13 @@ Case with_custom_op(Case test) {
 }
 
 std::string describe(const Case& test) {
-  return fmt::format("{} {} {} {} count={} misalignment={} root={} prescale={}{}{}{}{}{}{}{} seed={}",
+  return fmt::format("{} {} {} {} count={} misalignment={} root={} prescale={}{}{}{}{}{}{}{}{} seed={}",
                      test.is_barrier ? "barrier" : schedule::name_of(test.collective),
                      test.algorithm.empty() ? "(chosen)" : test.algorithm, name_of(test.type),
                      name_of(test.op), test.count, test.misalignment, test.root, test.prescale,
                      test.in_place ? " in-place" : "", test.async ? " async" : "",
-                     test.exact ? "" : " inexact",
-                     test.uneven            ? " uneven"
-                     : test.any_order       ? " any-order"
+                     test.exact ? "" : " inexact", test.uneven ? " uneven" : "",
+                     test.any_order         ? " any-order"
                      : test.canonical_order ? " canonical"
                                             : "",
                      test.symmetric ? " symmetric" : "", test.mixed ? " mixed" : "",

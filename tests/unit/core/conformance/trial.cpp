@@ -266,6 +266,18 @@ std::string Trial::wrong_values() {
   // In any order, GPUs round bf16 as if NCCL had been named.
   if (other_memory_ != nullptr && test_.type == DType::bf16 && test_.any_order && test_.algorithm.empty())
     judged.algorithm = "nccl";
+  // In any order, they may also skip the levels. The result then has no rounded partial sums.
+  if (other_memory_ != nullptr && test_.any_order && !expected_.empty() &&
+      schedule::is_reduction(test_.collective)) {
+    const std::vector<std::byte> unrounded = reduced(test_, world_.size(), in_.count);
+    const std::size_t first =
+        test_.collective == Collective::reduce_scatter
+            ? sum_of(std::span(in_counts_).first(static_cast<std::size_t>(world_.rank())))
+            : 0;
+    if (std::ranges::equal(bytes_of(*output_, out_),
+                           std::span(unrounded).subspan(first * size_of(test_.type), expected_.size())))
+      return {};
+  }
   return compare(judged, world_.rank(), world_.size(), bytes_of(*output_, out_), expected_);
 }
 

@@ -2,6 +2,7 @@
 // nodes.
 #include <fmt/ranges.h>
 
+#include <array>
 #include <cmath>
 #include <map>
 #include <numeric>
@@ -170,12 +171,13 @@ TEST_CASE("random calls on several nodes have the bits of the reference, also wi
           conformance::Case test = conformance::random_device_case(first + i, world.size());
           test.count = test.count % 2000 + 1;
           // The first calls are the ones whose bits depend most on the levels.
-          if (i < 3)
-            test = {.type = i == 0 ? DType::f32 : DType::bf16,
+          constexpr std::array types{DType::f32, DType::bf16, DType::bf16, DType::f16};
+          if (i < types.size())
+            test = {.type = types[i],
                     .op = Op::average,
                     .count = 777,
                     .exact = false,
-                    .any_order = i == 2,
+                    .any_order = i >= 2,
                     .seed = first + i};
           const std::string problem = run_case(world, test, &memory);
           expect(problem.empty(), "{}", problem);
