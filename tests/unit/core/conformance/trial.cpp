@@ -8,7 +8,6 @@
 #include <utility>
 
 #include "base/random.hpp"
-#include "unit/core/conformance/reference.hpp"
 
 namespace tutti::conformance {
 namespace {
@@ -42,17 +41,14 @@ void append(std::vector<std::byte>& to, std::span<const std::byte> bytes) {
   to.insert(to.end(), bytes.begin(), bytes.end());
 }
 
-std::string compare(const Case& test, Rank rank, Rank ranks, std::span<const std::byte> found,
+/// `block` is the index of the output's first element in the whole reduction.
+std::string compare(const Case& test, Rank ranks, std::size_t block, std::span<const std::byte> found,
                     const std::vector<std::byte>& expected) {
   if (std::ranges::equal(found, expected)) return {};
   const std::size_t width = size_of(test.type);
   const std::size_t elements = expected.size() / width;
   const bool any_bits = !test.exact && !canonical(test, ranks);
   if (any_bits) {
-    const std::vector<std::size_t> sizes = block_sizes(test, ranks);
-    const std::size_t block = test.collective == Collective::reduce_scatter
-                                  ? sum_of(std::span(sizes).first(static_cast<std::size_t>(rank)))
-                                  : 0;
     const double error = order_error(test, ranks, block, elements, found.data(), expected.data());
     return error <= 1 ? "" : fmt::format("{:.3g} times the error that another order may make", error);
   }
@@ -147,17 +143,23 @@ void Trial::describe_blocks() {
   } else if (test_.collective == Collective::reduce_scatter) {
     in_counts_ = block_sizes(test_, ranks);
     in_.count = sum_of(in_counts_);
-    out_ = {sum_of(std::span(in_counts_).first(r)), in_counts_[r]};
-    append(expected_,
-           std::span<const std::byte>(reduced(test_, ranks, in_.count, placement_of(world_, test_)))
-               .subspan(out_.first * size_of(test_.type), out_.count * size_of(test_.type)));
+    block_ = sum_of(std::span(in_counts_).first(r));
+    out_ = {block_, in_counts_[r]};
+    expected_ = reduced_output(placement_of(world_, test_));
   } else if (test_.collective == Collective::broadcast) {
     expected_ = contribution(test_, test_.root, n);
   } else if (test_.collective == Collective::allreduce || is_root) {
-    expected_ = reduced(test_, ranks, n, placement_of(world_, test_));
+    expected_ = reduced_output(placement_of(world_, test_));
   } else {
     out_.count = 0;
   }
+}
+
+/// Returns this rank's part of the reference's reduction.
+std::vector<std::byte> Trial::reduced_output(const Placement& placement) const {
+  const std::size_t width = size_of(test_.type);
+  const std::vector<std::byte> whole = reduced(test_, world_.size(), in_.count, placement);
+  return {std::from_range, std::span(whole).subspan(block_ * width, out_.count * width)};
 }
 
 void Trial::describe_alltoall() {
@@ -266,19 +268,13 @@ std::string Trial::wrong_values() {
   // In any order, GPUs round bf16 as if NCCL had been named.
   if (other_memory_ != nullptr && test_.type == DType::bf16 && test_.any_order && test_.algorithm.empty())
     judged.algorithm = "nccl";
+  const std::span<const std::byte> found = bytes_of(*output_, out_);
+  std::string problem = compare(judged, world_.size(), block_, found, expected_);
   // In any order, they may also skip the levels. The result then has no rounded partial sums.
-  if (other_memory_ != nullptr && test_.any_order && !expected_.empty() &&
-      schedule::is_reduction(test_.collective)) {
-    const std::vector<std::byte> unrounded = reduced(test_, world_.size(), in_.count);
-    const std::size_t first =
-        test_.collective == Collective::reduce_scatter
-            ? sum_of(std::span(in_counts_).first(static_cast<std::size_t>(world_.rank())))
-            : 0;
-    if (std::ranges::equal(bytes_of(*output_, out_),
-                           std::span(unrounded).subspan(first * size_of(test_.type), expected_.size())))
-      return {};
-  }
-  return compare(judged, world_.rank(), world_.size(), bytes_of(*output_, out_), expected_);
+  const bool may_skip_levels =
+      other_memory_ != nullptr && test_.any_order && schedule::is_reduction(test_.collective);
+  if (!problem.empty() && may_skip_levels && std::ranges::equal(found, reduced_output({}))) return {};
+  return problem;
 }
 
 std::string Trial::wrong_writes() {

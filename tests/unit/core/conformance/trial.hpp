@@ -9,6 +9,7 @@
 #include "base/non_copyable.hpp"
 #include "unit/core/conformance/cases.hpp"
 #include "unit/core/conformance/guarded_buffer.hpp"
+#include "unit/core/conformance/reference.hpp"
 
 namespace tutti::conformance {
 
@@ -51,6 +52,7 @@ class Trial : private base::NonCopyable {
   };
 
   void describe_blocks();
+  std::vector<std::byte> reduced_output(const Placement& placement) const;
   void describe_alltoall();
   std::span<std::byte> bytes_of(const GuardedBuffer& buffer, Part part) const;
   template <class Reduction>
@@ -64,6 +66,7 @@ class Trial : private base::NonCopyable {
   BufferMemory* other_memory_;
   Part in_;                              ///< in a call in place, both lie in `output_`
   Part out_;                             ///< has no elements on a rank that gets no result
+  std::size_t block_ = 0;                ///< the first element that this rank gets of a reduce-scatter
   std::vector<std::size_t> in_counts_;   ///< for alltoallv and reduce_scatterv
   std::vector<std::size_t> out_counts_;  ///< for alltoallv and allgatherv
   std::vector<std::byte> expected_;
