@@ -9,7 +9,6 @@ tests/torch has the table for PyTorch.
 import os
 import re
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -21,6 +20,7 @@ from pathlib import Path
 
 import pytest
 from network import RECOVERY
+from ports import reserved_port
 from programs import BUILD, CONFIG, ROOT, is_long, launcher_of
 from public_api import codec_interface, public_functions
 
@@ -130,21 +130,13 @@ def run_job(path, command, *arguments, seconds=1200, survives_death=False):
     words = [PROGRAM, command, path, *map(str, arguments)]
     with (
         tempfile.TemporaryFile("w+", errors="replace") as log,
-        socket.socket() as reservation,
+        reserved_port() as port,
         tempfile.NamedTemporaryFile() as trace,
     ):
         if "TUTTI_TRACE" in column.variables:
             environment["TUTTI_TRACE"] = trace.name
         if column.launcher == "tcp":
-            # While this socket is bound but does not listen, only a server that also sets
-            # SO_REUSEADDR gets its port.
-            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reservation.bind(("", 0))
-            environment.update(
-                WORLD_SIZE=str(column.ranks),
-                MASTER_ADDR="127.0.0.1",
-                MASTER_PORT=str(reservation.getsockname()[1]),
-            )
+            environment.update(WORLD_SIZE=str(column.ranks), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
             starts = [(words, {**environment, "RANK": str(rank)}) for rank in range(column.ranks)]
         else:
             options = RECOVERY if survives_death else ()

@@ -20,7 +20,6 @@ import random
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import urllib.request
@@ -29,6 +28,7 @@ from pathlib import Path
 import pytest
 from elastic_test import plain, store  # noqa: F401 (store is a fixture)
 from jobs import SAME_COMMAND, Job, first_steps, hash_in, saved_step, train
+from ports import reserved_port
 from programs import TUTTI
 from waiting import wait_until
 
@@ -179,14 +179,11 @@ class Trial(Job):
         if self.scenario.resumes:
             plain(self.folder, CHECKPOINT_INTERVAL, *SAME_COMMAND, *self.options)
             (self.folder / "run/checkpoint-best.tutti").unlink()  # so that there is no second copy
-        # Without the reservation, a parallel run could get the port before rank 0 has bound it.
-        with socket.socket() as reserved:
-            reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            reserved.bind(("127.0.0.1", 0))
+        with reserved_port() as port:
             group = {
                 "WORLD_SIZE": str(self.scenario.processes),
                 "MASTER_ADDR": "127.0.0.1",
-                "MASTER_PORT": str(reserved.getsockname()[1]),
+                "MASTER_PORT": str(port),
             }
             for rank in range(self.scenario.processes):
                 self.add(SAME_COMMAND, group | {"RANK": str(rank)})

@@ -1,12 +1,11 @@
-"""Finds tests in Python that read the port of a socket which they cannot keep open for a later server."""
+"""Finds tests in Python that let Linux choose a port, which another test can get once it is released."""
 
+from pathlib import Path
+
+import ports
 from programs import ROOT
 
 
-def test_a_port_that_linux_has_chosen_stays_reserved():
-    """A socket that is bound with SO_REUSEADDR can stay open while a server listens on its port."""
-    sources = {file: file.read_text() for file in (ROOT / "tests").rglob("*.py")}
-    releasing = [
-        file for file, text in sources.items() if "getsockname(" in text and "SO_REUSEADDR" not in text
-    ]
-    assert not releasing, "use free_port() of tests/support/ports.py"
+def test_only_the_module_for_ports_reads_the_port_of_a_socket():
+    readers = {file for file in (ROOT / "tests").rglob("*.py") if "getsockname(" in file.read_text()}
+    assert readers == {Path(ports.__file__), Path(__file__)}, "use free_port() or reserved_port() of ports.py"

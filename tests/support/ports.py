@@ -14,3 +14,13 @@ def free_port():
         port = 10_000 + secrets.randbelow(5_000)
         with contextlib.suppress(OSError), socket.create_server(("", port)):
             return port
+
+
+@contextlib.contextmanager
+def reserved_port():
+    """Yields a port that Linux gives to no other test meanwhile. Only a server that sets SO_REUSEADDR, as
+    those of tutti and PyTorch do, can listen on it."""
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("", 0))
+        yield reservation.getsockname()[1]

@@ -9,13 +9,13 @@ import gc
 import json
 import os
 import signal
-import socket
 import sys
 import tempfile
 import threading
 import time
 
 import torch
+from ports import reserved_port
 from ranks import PATIENCE, join, seconds
 from torch import distributed
 
@@ -96,10 +96,8 @@ def message_pending(rank):
 
 def child_exits(rank):
     """Rank 0 also runs the server of the store, which the child must leave alone."""
-    with socket.socket() as reservation:
-        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reservation.bind(("127.0.0.1", 0))
-        port = torch.tensor(reservation.getsockname()[1])
+    with reserved_port() as own:
+        port = torch.tensor(own)
         distributed.broadcast(port, 0)
         distributed.destroy_process_group()
         distributed.init_process_group("tutti", f"tcp://127.0.0.1:{port.item()}", seconds(PATIENCE), 2, rank)

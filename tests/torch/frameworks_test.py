@@ -13,7 +13,6 @@ import warnings
 
 import pytest
 import torch
-import tutti_torch
 from kills_test import die, kill_in_save
 from membership_test import Processes
 from parallelism_test import OVER_TCP
@@ -23,6 +22,8 @@ from ranks import PATIENCE, PROCESSES, run_ranks, wait_until
 from sites_test import start_site
 from synchronize_test import require_equal_replicas, values
 from torch import distributed
+
+import tutti_torch
 
 transformers = pytest.importorskip("transformers")
 tokenizers = pytest.importorskip("tokenizers")

@@ -501,7 +501,7 @@ def test_exit_statuses(tmp_path):
         [sys.executable, pathlib.Path(__file__).with_name("exits.py"), *EXITS, "one_call_more"],
         stdout=subprocess.PIPE,
         check=True,
-        env={**os.environ, "TMPDIR": str(tmp_path)},
+        env={**os.environ, "TMPDIR": str(tmp_path), "PYTHONPATH": os.pathsep.join(sys.path)},
         timeout=10 * PATIENCE,
     )
     assert json.loads(result.stdout) == {name: [status] * 2 for name, status in EXITS.items()} | {
