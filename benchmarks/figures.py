@@ -15,7 +15,7 @@ from statistics import geometric_mean, median
 from types import SimpleNamespace
 from typing import Any
 
-from measuring.data_files import read_results
+from measuring.data_files import measured_at, read_results
 from measuring.operation_ratios import ASYNCHRONOUS, BLOCKING, SYMMETRIC, ratio_grid, size_text
 from measuring.results import markdown_table
 from training.sites import report
@@ -49,18 +49,14 @@ def read(name):
 
 def with_origins(table, *names):
     """Adds a paragraph that says where the data files of a table come from, and links to them."""
-    origins = {}
+    origins = []
     for name in names:
         settings, results = read(name)
         if not all("origin" in settings or "origin" in result for result in results):
             raise Failure(f"docs/data/{name}.jsonl has results without an origin")
-        origins |= dict.fromkeys(
-            "commit {commit} ({date}, {machine})".format(**line["origin"])
-            for line in [settings, *results]
-            if "origin" in line
-        )
+        origins += [line["origin"] for line in [settings, *results] if "origin" in line]
     links = ", ".join(f"[`{name}.jsonl`](data/{name}.jsonl)" for name in names)
-    return f"{table}\n\nMeasured at {' and at '.join(origins)}. Data: {links}."
+    return f"{table}\n\n{measured_at(origins)} Data: {links}."
 
 
 def operations_in(state: str, cells: Collection[str], name: str = "operations") -> list[dict[str, Any]]:

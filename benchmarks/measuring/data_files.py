@@ -11,6 +11,7 @@ import platform
 import re
 import subprocess
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from tutti_report.command_line import ROOT, Failure
@@ -36,6 +37,15 @@ def origin():
         "machine": f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores",
         "date": time.strftime("%Y-%m-%d", time.gmtime()),
     }
+
+
+def measured_at(origins: Iterable[dict[str, str] | None]) -> str:
+    """Returns a sentence that names each of these results of origin() once. None is an unknown origin."""
+    texts = (
+        "commit {commit} ({date}, {machine})".format(**each) if each else "an unknown commit"
+        for each in origins
+    )
+    return f"Measured at {' and at '.join(dict.fromkeys(texts))}."
 
 
 def add_results_option(parser):

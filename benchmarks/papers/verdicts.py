@@ -5,6 +5,7 @@ import operator
 from statistics import median
 from typing import NamedTuple
 
+from measuring.data_files import measured_at
 from measuring.results import markdown_table
 from measuring.training_csv import DIVERGED, Run
 from tutti_report.content import Bars, Curve, Lines, counted, rounded
@@ -59,15 +60,6 @@ def with_range(values, decimals=None):
     return text(median(values)) + (f" ({low} to {high})" if low != high else "")
 
 
-def origin_text(origins):
-    """Lists the dates and the machines of runs."""
-    dates, machines = (
-        " and ".join(sorted({each.get(key) or f"an unknown {key}" for each in origins}))
-        for key in ("date", "machine")
-    )
-    return f"The runs were measured on {dates}, on {machines}."
-
-
 class Outcome:
     """The results of an experiment. `rows` must contain all its runs with all the seeds."""
 
@@ -79,14 +71,9 @@ class Outcome:
             label: [by_run[run._replace(seed=seed)] for seed in seeds]
             for label, run in experiment.all_runs().items()
         }
-        self.origins = [
-            origins.get(run._replace(seed=seed), {})
-            for run in experiment.all_runs().values()
-            for seed in seeds
-        ]
-
-    def origin_text(self):
-        return origin_text(self.origins)
+        self.origin_text = measured_at(
+            origins.get(run._replace(seed=seed)) for run in experiment.all_runs().values() for seed in seeds
+        )
 
     def final(self, operand, column):
         """Returns the value of an operand of a Check, for each seed."""
@@ -208,10 +195,7 @@ def page(outcomes):
         ]
         for each in outcomes
     ]
-    parts = [
-        origin_text([origin for each in outcomes for origin in each.origins]),
-        markdown_table(["paper", "in tutti", "verdict on its claim", "from the abstract"], overview),
-    ]
+    parts = [markdown_table(["paper", "in tutti", "verdict on its claim", "from the abstract"], overview)]
     for outcome in outcomes:
         each = outcome.experiment
         option = f" --slowdown {each.slowdown}" if each.slowdown > 1 else ""
@@ -227,5 +211,6 @@ def page(outcomes):
             outcome.table_of_checks(),
             f"![Results for {each.name}](papers/{each.name}.svg)",
             outcome.table_of_runs(),
+            outcome.origin_text,
         ]
     return "\n\n".join(parts) + "\n"
