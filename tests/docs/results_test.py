@@ -25,6 +25,45 @@ def test_the_readme_counts_the_codecs_and_the_verdicts_correctly():
     assert f" of {sum(counts)} papers]" in readme
 
 
+def test_the_comparison_of_methods_agrees_with_the_experiments():
+    papers = (ROOT / "docs/research/papers.md").read_text()
+
+    def measured(experiment, label, column):
+        section = papers.partition(f"\n## {experiment}\n")[2].partition("\n## ")[0]
+        cells = re.search(rf"^\| {re.escape(label)} \|(.*)", section, re.MULTILINE)[1].split("|")
+        return float(cells[column].split()[0].replace(",", ""))
+
+    local, by_label = "local:outer-momentum=0", ", by label"
+    sources = {  # for each row, the runs behind its last three columns
+        "One rank alone": ("one rank alone", "one rank alone", ("silos", "alone" + by_label)),
+        "bsp": ("bsp", "bsp", ("survey", "bsp" + by_label)),
+        "backup:late=carry": (
+            None,
+            "backup:late=carry",
+            ("backup-workers", f"backup:late=carry{by_label}, one rank half as fast"),
+        ),
+        local: (local, f"{local}:pace=auto", ("survey", local + by_label)),
+        f"{local}:second-moment=4": (None, None, ("survey", f"{local}:second-moment=4{by_label}")),
+        "async": ("async", "async:quorum=1", ("survey", "async" + by_label)),
+        "gossip": ("gossip", "gossip", ("survey", "gossip" + by_label)),
+        "shadow": ("shadow", None, ("survey", "shadow" + by_label)),
+    }
+    page = (ROOT / "docs/research/methods.md").read_text()
+    rows = re.search(r"## How the methods compare\n.*?---\|\n(.*?)\n\n", page, re.DOTALL)[1].splitlines()
+    for row in rows:
+        name, _, _, *cells = (cell.strip(" `¹²³") for cell in row.split("|")[1:-1])
+        equal_steps, straggler, skewed = sources[name]
+        expected = [
+            equal_steps and pytest.approx(measured("survey", equal_steps, 0), abs=0.0051),
+            straggler
+            and pytest.approx(
+                measured("gossip" if name == "gossip" else "backup-workers", straggler, 0), abs=0.0051
+            ),
+            pytest.approx(measured(*skewed, 1), abs=0.51),
+        ]
+        assert [float(cell) if cell else None for cell in cells] == expected, name
+
+
 def test_tables_sentences_and_plots_agree_with_the_data_files():
     pytest.importorskip("matplotlib")
     run(sys.executable, BENCHMARKS / "figures.py", "--check", "--figures", ".")

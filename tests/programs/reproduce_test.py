@@ -16,6 +16,7 @@ from programs import ROOT, assert_line, run
 
 REPRODUCE = ROOT / "scripts/reproduce"
 PUBLISHED = ROOT / "docs/research/papers"
+AS_PUBLISHED = (REPRODUCE, "--slowdown", 3)  # finds the runs of the published results
 
 
 @pytest.fixture
@@ -61,10 +62,12 @@ def remove_runs(results, text):
 def test_the_page_shows_the_published_results_of_twenty_papers(results):
     page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     page.write_text(page.read_text().replace("| yes |", "| stale |"))
-    run(REPRODUCE, "all", "--seeds", "1 2 3", "--page", page)
+    run(*AS_PUBLISHED, "all", "--seeds", "1 2 3", "--page", page)
     assert results.read_text() == (PUBLISHED / "results.csv").read_text()
     assert page.read_text() == (ROOT / "docs/research/papers.md").read_text()
-    assert len(re.findall("^scripts/reproduce [a-z-]+$", page.read_text(), re.MULTILINE)) == 20
+    assert (
+        len(re.findall("^scripts/reproduce [a-z-]+( --slowdown 3)?$", page.read_text(), re.MULTILINE)) == 20
+    )
     assert sorted(path.name for path in results.parent.iterdir()) == sorted(
         path.name for path in PUBLISHED.iterdir()
     )
@@ -107,15 +110,15 @@ def test_the_verdict_follows_from_the_median_of_the_seeds(results, step_ms, loss
 
 @pytest.mark.long("programs")
 def test_a_baseline_that_has_diverged_confirms_nothing(results):
-    baseline = r"^(convergence.py --steps 300;4;none;15;alone;1);.*\n"
+    baseline = r"^(convergence.py --steps 300;4;none;45;alone;1);.*\n"
     run_of_baseline = re.search(baseline, results.read_text(), re.MULTILINE)[1]
-    assert_line(r"^\| loss improvement over one silo alone .* yes \|$", run(REPRODUCE, "silos"))
+    assert_line(r"^\| loss improvement over one silo alone .* yes \|$", run(*AS_PUBLISHED, "silos"))
     results.write_text(
         re.sub(baseline, "", results.read_text(), flags=re.MULTILINE)
         + f"{run_of_baseline};;;;;;;diverged;;;\n"
     )
     assert_line(
-        r"^\| loss improvement over one silo alone \| diverged .* \*\*no\*\* \|$", run(REPRODUCE, "silos")
+        r"^\| loss improvement over one silo alone \| diverged .* \*\*no\*\* \|$", run(*AS_PUBLISHED, "silos")
     )
 
 
@@ -145,7 +148,7 @@ def test_only_missing_runs_are_made_and_a_failed_one_is_reported(results):
     ],
 )
 def test_a_paper_is_found_as_people_write_it(results, words, name):
-    assert re.findall("^Plot: (.*)", run(REPRODUCE, *words), re.MULTILINE) == [f"reproduced/{name}.svg"]
+    assert re.findall("^Plot: (.*)", run(*AS_PUBLISHED, *words), re.MULTILINE) == [f"reproduced/{name}.svg"]
 
 
 @pytest.mark.long("programs")
@@ -163,7 +166,7 @@ def test_results_that_are_damaged_or_in_use_are_refused(results):
 @pytest.mark.parametrize(
     "name, text",
     [
-        ("silos", "convergence.py --steps 300;4;none;15;alone;1;"),
+        ("silos", "convergence.py --steps 300;4;none;45;alone;1;"),
         ("codistillation", ";--sync codistill:alpha=0;1;"),
         ("subnetworks", " --steps 2184;1;"),
     ],
@@ -172,7 +175,7 @@ def test_a_run_that_has_lost_its_last_row_is_refused(results, name, text):
     lines = results.read_text().splitlines(keepends=True)
     lines.remove([line for line in lines if text in line][-1])
     results.write_text("".join(lines))
-    assert "does not have the expected lines for the run" in run(REPRODUCE, name, status=1)
+    assert "does not have the expected lines for the run" in run(*AS_PUBLISHED, name, status=1)
 
 
 @pytest.mark.long("programs")
@@ -190,11 +193,11 @@ def test_a_machine_that_cannot_keep_the_pace_gets_a_factor_instead_of_a_verdict(
 def test_only_missing_runs_of_timed_experiments_need_the_pace(results):
     page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     page.write_text(stale := page.read_text().replace("| yes |", "| stale |"))
-    remove_runs(results, "20,20,20,100;sync-switch;")
-    remove_runs(results, "--steps 300;4;none;15;selsync;")
-    output = run(REPRODUCE, "all", "--page", page, env=machine(55), status=1)
+    remove_runs(results, "60,60,60,300;sync-switch;")
+    remove_runs(results, "--steps 300;4;none;45;selsync;")
+    output = run(*AS_PUBLISHED, "all", "--page", page, env=machine(165), status=1)
     assert "no verdict for sync-switch, since" in output and output.count("**The claim") == 19
-    assert "20,20,20,100;sync-switch;" not in results.read_text()
+    assert "60,60,60,300;sync-switch;" not in results.read_text()
     assert "'page.md' was not changed" in output and page.read_text() == stale
 
 
@@ -227,16 +230,16 @@ def test_a_slowdown_scales_all_durations_and_shows_on_the_page(results):
 
 
 @pytest.mark.long("programs")
-def test_a_verdict_has_the_dates_of_all_its_runs(results):
+def test_a_verdict_has_the_origins_of_all_its_runs(results):
     origins = results.with_name("origins.jsonl")
     origins.write_text(re.sub(r"\d{4}-\d\d-\d\d", "2001-02-03", origins.read_text()))
-    remove_runs(results, "20,20,20,100;sync-switch;")
+    remove_runs(results, "60,60,60,300;sync-switch;")
     before = time.strftime("%F", time.gmtime())
-    output = run(REPRODUCE, "sync-switch", env=machine(19))
-    assert re.search(r"measured on 2001-02-03 and ([\d-]+), on", output)[1] >= before
-    assert "measured on 2001-02-03, on" in run(REPRODUCE, "narx")
+    output = run(*AS_PUBLISHED, "sync-switch", env=machine(59))
+    assert re.search(r"at commit \w+ \(2001-02-03, .* and at commit \S+ \(([\d-]+),", output)[1] >= before
+    assert_line(r"^Measured at commit \w+ \(2001-02-03, (?!.* and at )", run(REPRODUCE, "narx"))
     origins.unlink()
-    assert "measured on an unknown date" in run(REPRODUCE, "narx")
+    assert "Measured at an unknown commit." in run(REPRODUCE, "narx")
 
 
 @pytest.mark.long("programs")
