@@ -27,41 +27,52 @@ def test_the_readme_counts_the_codecs_and_the_verdicts_correctly():
 
 def test_the_comparison_of_methods_agrees_with_the_experiments():
     papers = (ROOT / "docs/research/papers.md").read_text()
+    loss, accuracy, samples, megabytes = 0, 1, 2, 4
 
     def measured(experiment, label, column):
         section = papers.partition(f"\n## {experiment}\n")[2].partition("\n## ")[0]
         cells = re.search(rf"^\| {re.escape(label)} \|(.*)", section, re.MULTILINE)[1].split("|")
-        return float(cells[column].split()[0].replace(",", ""))
+        return float(cells[column].split()[0].replace(",", ""))  # such as 21,896 samples
 
-    local, by_label = "local:outer-momentum=0", ", by label"
-    sources = {  # for each row, the runs behind its last three columns
-        "One rank alone": ("one rank alone", "one rank alone", ("silos", "alone" + by_label)),
-        "bsp": ("bsp", "bsp", ("survey", "bsp" + by_label)),
-        "backup:late=carry": (
-            None,
-            "backup:late=carry",
-            ("backup-workers", f"backup:late=carry{by_label}, one rank half as fast"),
+    def relative_to_bsp(experiment, label, column):
+        return measured(experiment, label, column) / measured(
+            experiment, "bsp, by label" if "by label" in label else "bsp", column
+        )
+
+    def in_survey(label, straggler):
+        return ("survey", label), straggler, ("survey", f"{label}, by label")
+
+    local, carry, timed = "local:outer-momentum=0", "backup:late=carry", "backup-workers"
+    sources = {  # for each row, the experiment and the label of the runs behind its last three columns
+        "One rank alone": (
+            ("survey", "one rank alone"),
+            (timed, "one rank alone"),
+            ("silos", "alone, by label"),
         ),
-        local: (local, f"{local}:pace=auto", ("survey", local + by_label)),
-        f"{local}:second-moment=4": (None, None, ("survey", f"{local}:second-moment=4{by_label}")),
-        "async": ("async", "async:quorum=1", ("survey", "async" + by_label)),
-        "gossip": ("gossip", "gossip", ("survey", "gossip" + by_label)),
-        "shadow": ("shadow", None, ("survey", "shadow" + by_label)),
+        "bsp": in_survey("bsp", (timed, "bsp")),
+        carry: (None, (timed, carry), (timed, f"{carry}, by label, one rank half as fast")),
+        local: in_survey(local, (timed, f"{local}:pace=auto")),
+        f"{local}:second-moment=4": (None, None, ("survey", f"{local}:second-moment=4, by label")),
+        "async": in_survey("async", (timed, "async:quorum=1")),
+        "gossip": in_survey("gossip", ("gossip", "gossip")),
+        "shadow": in_survey("shadow", None),
     }
     page = (ROOT / "docs/research/methods.md").read_text()
     rows = re.search(r"## How the methods compare\n.*?---\|\n(.*?)\n\n", page, re.DOTALL)[1].splitlines()
     for row in rows:
-        name, _, _, *cells = (cell.strip(" `¹²³") for cell in row.split("|")[1:-1])
+        name, traffic, _, *cells = (cell.strip(" `¹²³") for cell in row.split("|")[1:-1])
         equal_steps, straggler, skewed = sources[name]
-        expected = [
-            equal_steps and pytest.approx(measured("survey", equal_steps, 0), abs=0.0051),
-            straggler
-            and pytest.approx(
-                measured("gossip" if name == "gossip" else "backup-workers", straggler, 0), abs=0.0051
-            ),
-            pytest.approx(measured(*skewed, 1), abs=0.51),
-        ]
-        assert [float(cell) if cell else None for cell in cells] == expected, name
+        assert [float(cell) if cell else None for cell in cells] == [
+            equal_steps and pytest.approx(measured(*equal_steps, loss), abs=0.0051),
+            straggler and pytest.approx(measured(*straggler, loss), abs=0.0051),
+            pytest.approx(measured(*skewed, accuracy), abs=0.51),
+        ], name
+        assert traffic.partition(",")[0] == f"{relative_to_bsp(*(equal_steps or skewed), megabytes):.2g}", (
+            name
+        )
+    quorum = sources["async"][1]
+    per_sample = relative_to_bsp(*quorum, megabytes) / relative_to_bsp(*quorum, samples)
+    assert f"`quorum=1`, which sends {per_sample:.1f} times as many bytes per sample" in page
 
 
 def test_tables_sentences_and_plots_agree_with_the_data_files():
