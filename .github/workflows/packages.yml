@@ -50,7 +50,7 @@ jobs:
       - run: scripts/build deb
       - run: cpack --preset deb
       - run: apt-get install -y ./build-deb/tutti_*.deb
-      - run: tests/package/use_installed.sh /usr
+      - run: tests/package/use_installed.sh /usr examples preload
       - uses: actions/upload-artifact@v4
         with:
           name: deb

@@ -67,9 +67,9 @@ step_deb() {
   tutti train --ranks 2 --epochs 1
   /sbin/ldconfig -p | grep libtutti_c
   sudo apt-get satisfy -qy --no-install-recommends "$(dpkg-deb --field /tmp/tutti.deb Recommends)" 'cmake, g++, make, pkg-config'
-  tests/package/use_installed.sh /usr --without-preload
+  tests/package/use_installed.sh /usr examples
   sudo apt-get install -qy --no-install-recommends libopenmpi-dev
-  tests/package/use_installed.sh /usr --only-preload
+  tests/package/use_installed.sh /usr preload
   sudo tutti-scaling --help >/dev/null
   sudo tutti-report --help >/dev/null  # writes Python's cache
   sudo apt-get purge -qy tutti

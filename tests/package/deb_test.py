@@ -59,7 +59,7 @@ def test_the_contents(files):
 
 
 def test_the_examples_build_and_run(files):
-    run(ROOT / "tests/package/use_installed.sh", files / "usr", timeout=300)
+    run(ROOT / "tests/package/use_installed.sh", files / "usr", "examples", "preload", timeout=300)
 
 
 @pytest.mark.skipif(not shutil.which("lintian"), reason="needs scripts/setup --package")

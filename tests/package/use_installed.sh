@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Uses an installed or unpacked package: builds its C and C++ examples with pkg-config and with CMake, and runs them and the program.
-# Then it preloads the library into an MPI program, which is the only step that needs the headers of MPI.
-# Usage: use_installed.sh PREFIX [--without-preload | --only-preload]
+# Uses an installed or unpacked package.
+# Usage: use_installed.sh PREFIX STEP…
+#   examples  builds the C and C++ examples with pkg-config and with CMake, and runs them and the program
+#   preload   preloads the library into an MPI program; only this step needs the headers of MPI
 set -euxo pipefail
 prefix=$(realpath "$1")
+: "${2:?name at least one step}"
 examples=$prefix/share/tutti/examples
 if [ "$prefix" != /usr ]; then  # a real installation must work without any variables
   libraries=$(find "$prefix" -name libtutti.so -printf %h)
@@ -13,7 +15,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-if [ "${2:-}" != --only-preload ]; then
+step_examples() {
   pkg-config --cflags --libs tutti_c | xargs cc -o c_pkg_config "$examples/c/allreduce.c"
   pkg-config --cflags --libs tutti | xargs c++ -std=c++20 -o cpp_pkg_config "$examples/cpp/allreduce.cpp"
   cat >CMakeLists.txt <<TEXT
@@ -34,13 +36,15 @@ TEXT
   tutti train --ranks 2 --epochs 2 --output-dir run | grep 'bit-identical on 2 ranks'
   tutti report run
   tutti-scaling --ranks 2 --kinds bench --bench "-e 4K" | grep "wrote scaling.html"
-fi
+}
 
-if [ "${2:-}" != --without-preload ]; then
+step_preload() {
   cat >barrier.c <<'TEXT'
 #include <mpi.h>
 int main(void) { return MPI_Init(0, 0) || MPI_Barrier(MPI_COMM_WORLD) || MPI_Finalize(); }
 TEXT
   mpicc barrier.c -o barrier
   run-mpi 2 env LD_PRELOAD=libtutti_preload.so TUTTI_PRELOAD_REPORT=on ./barrier 2>&1 | grep 'MPI_Barrier: 1 taken'
-fi
+}
+
+for step in "${@:2}"; do "step_$step"; done
