@@ -223,7 +223,7 @@ def test_the_stated_price_in_convergence_is_that_of_the_linked_tables():
     kept = [round(100 * min(float(cells[column]) for cells in at_usual_rates)) for column in (7, 8, 9)]
     assert list(map(int, re.findall(r"(\d+) %", price))) == kept
     assert f"our {len(at_usual_rates)} test tasks at their usual learning rates" in price
-    assert f"0.15 at least {kept[2]} %" in price
+    assert f"at least {kept[0]} % and {kept[1]} %" in price and f"0.15 at least {kept[2]} %" in price
     price, codecs = table_of("--codec int8")
     lost = {name: -float(cells[3]) for name, cells in codecs.items()}
     assert max(lost["bf16"], lost["int8"], lost["int4"]) < 0.5 and f"up to {max(lost.values()):.1f}" in price

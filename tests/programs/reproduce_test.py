@@ -16,7 +16,11 @@ from programs import ROOT, assert_line, run
 
 REPRODUCE = ROOT / "scripts/reproduce"
 PUBLISHED = ROOT / "docs/research/papers"
-AS_PUBLISHED = (REPRODUCE, "--slowdown", 3)  # finds the runs of the published results
+SLOWDOWN = 3  # of the published results, whose runs are found only with it
+AS_PUBLISHED = (REPRODUCE, "--slowdown", SLOWDOWN)
+# These are parts of the keys of published runs, which include the pace in milliseconds.
+EQUAL_RANKS = f"convergence.py --steps 300;4;none;{15 * SLOWDOWN}"
+SYNC_SWITCH = f"{20 * SLOWDOWN},{100 * SLOWDOWN};sync-switch;"
 
 
 @pytest.fixture
@@ -65,9 +69,8 @@ def test_the_page_shows_the_published_results_of_twenty_papers(results):
     run(*AS_PUBLISHED, "all", "--seeds", "1 2 3", "--page", page)
     assert results.read_text() == (PUBLISHED / "results.csv").read_text()
     assert page.read_text() == (ROOT / "docs/research/papers.md").read_text()
-    assert (
-        len(re.findall("^scripts/reproduce [a-z-]+( --slowdown 3)?$", page.read_text(), re.MULTILINE)) == 20
-    )
+    options = re.findall("^scripts/reproduce (?!all )[a-z-]+(.*)", page.read_text(), re.MULTILINE)
+    assert options == [f" --slowdown {SLOWDOWN}"] * 10 + [""] * 10
     assert sorted(path.name for path in results.parent.iterdir()) == sorted(
         path.name for path in PUBLISHED.iterdir()
     )
@@ -110,7 +113,7 @@ def test_the_verdict_follows_from_the_median_of_the_seeds(results, step_ms, loss
 
 @pytest.mark.long("programs")
 def test_a_baseline_that_has_diverged_confirms_nothing(results):
-    baseline = r"^(convergence.py --steps 300;4;none;45;alone;1);.*\n"
+    baseline = rf"^({EQUAL_RANKS};alone;1);.*\n"
     run_of_baseline = re.search(baseline, results.read_text(), re.MULTILINE)[1]
     assert_line(r"^\| loss improvement over one silo alone .* yes \|$", run(*AS_PUBLISHED, "silos"))
     results.write_text(
@@ -166,7 +169,7 @@ def test_results_that_are_damaged_or_in_use_are_refused(results):
 @pytest.mark.parametrize(
     "name, text",
     [
-        ("silos", "convergence.py --steps 300;4;none;45;alone;1;"),
+        ("silos", f"{EQUAL_RANKS};alone;1;"),
         ("codistillation", ";--sync codistill:alpha=0;1;"),
         ("subnetworks", " --steps 2184;1;"),
     ],
@@ -193,11 +196,11 @@ def test_a_machine_that_cannot_keep_the_pace_gets_a_factor_instead_of_a_verdict(
 def test_only_missing_runs_of_timed_experiments_need_the_pace(results):
     page = Path(shutil.copy(ROOT / "docs/research/papers.md", "page.md"))
     page.write_text(stale := page.read_text().replace("| yes |", "| stale |"))
-    remove_runs(results, "60,60,60,300;sync-switch;")
-    remove_runs(results, "--steps 300;4;none;45;selsync;")
-    output = run(*AS_PUBLISHED, "all", "--page", page, env=machine(165), status=1)
+    remove_runs(results, SYNC_SWITCH)
+    remove_runs(results, f"{EQUAL_RANKS};selsync;")
+    output = run(*AS_PUBLISHED, "all", "--page", page, env=machine(55 * SLOWDOWN), status=1)
     assert "no verdict for sync-switch, since" in output and output.count("**The claim") == 19
-    assert "60,60,60,300;sync-switch;" not in results.read_text()
+    assert SYNC_SWITCH not in results.read_text()
     assert "'page.md' was not changed" in output and page.read_text() == stale
 
 
@@ -233,9 +236,9 @@ def test_a_slowdown_scales_all_durations_and_shows_on_the_page(results):
 def test_a_verdict_has_the_origins_of_all_its_runs(results):
     origins = results.with_name("origins.jsonl")
     origins.write_text(re.sub(r"\d{4}-\d\d-\d\d", "2001-02-03", origins.read_text()))
-    remove_runs(results, "60,60,60,300;sync-switch;")
+    remove_runs(results, SYNC_SWITCH)
     before = time.strftime("%F", time.gmtime())
-    output = run(*AS_PUBLISHED, "sync-switch", env=machine(59))
+    output = run(*AS_PUBLISHED, "sync-switch", env=machine(20 * SLOWDOWN - 1))
     assert re.search(r"at commit \w+ \(2001-02-03, .* and at commit \S+ \(([\d-]+),", output)[1] >= before
     assert_line(r"^Measured at commit \w+ \(2001-02-03, (?!.* and at )", run(REPRODUCE, "narx"))
     origins.unlink()

@@ -158,7 +158,8 @@ void Trial::describe_blocks() {
 /// Returns this rank's part of the reference's reduction.
 std::vector<std::byte> Trial::reduced_output(const Placement& placement) const {
   const std::size_t width = size_of(test_.type);
-  const std::vector<std::byte> whole = reduced(test_, world_.size(), in_.count, placement);
+  std::vector<std::byte> whole = reduced(test_, world_.size(), in_.count, placement);
+  if (out_.count == in_.count) return whole;
   return {std::from_range, std::span(whole).subspan(block_ * width, out_.count * width)};
 }
 
