@@ -138,8 +138,7 @@ class Encoder {
       scales += sizeof scale;
       payload += payload_bytes<bits>(count);
     }
-    const std::size_t used = static_cast<std::size_t>(scales - out);
-    std::memset(scales, 0, block_scale_bytes(in.size(), block) - used);
+    std::fill(scales, out + block_scale_bytes(in.size(), block), std::byte{0});
   }
 
  private:

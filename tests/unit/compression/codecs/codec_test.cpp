@@ -139,6 +139,20 @@ TEST_CASE("encodings have the same bytes on every instruction set, at every addr
   }
 }
 
+// Only the undefined-behavior sanitizer sees a null pointer that is passed to memset() or memcpy().
+TEST_CASE("a tensor without elements needs no memory") {
+  for (const std::string& name : variants()) {
+    INFO(name);
+    const auto codec = make_codec(name);
+    CodecState state(0);
+    std::vector<std::byte> out(codec->max_bytes(0));
+    out.resize(codec->encode(tensor_slice_of(0), {}, state, out));
+    CHECK(out == run(name, 0, 0, 1).bytes);
+    CHECK_NOTHROW(codec->decode(tensor_slice_of(0), out, {}));
+    CHECK_NOTHROW(codec->decode_add(tensor_slice_of(0), out, {}));
+  }
+}
+
 TEST_CASE("decode_add() equals decoding followed by addition") {
   for (const std::string& name : variants()) {
     for (const std::size_t count : {1UL, 64UL, 777UL, 4096UL}) {
