@@ -74,6 +74,7 @@ HWY_EXPORT(copy_here);
 HWY_EXPORT(flush_stream_here);
 
 void copy_nontemporal(void* target, const void* source, std::size_t bytes) {
+  if (bytes == 0) return;
   HWY_DYNAMIC_DISPATCH(stream_here)
   (static_cast<std::uint8_t*>(target), static_cast<const std::uint8_t*>(source), bytes);
 }

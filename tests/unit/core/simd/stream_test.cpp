@@ -46,3 +46,13 @@ TEST_CASE("copy() copies the given bytes for long arrays with any alignment, and
   }
   simd::force_simd_target("");
 }
+
+// Only the undefined-behavior sanitizer sees a null pointer that is passed to memcpy().
+TEST_CASE("a copy of no bytes accepts the null pointer of an empty buffer") {
+  for (const auto copy : {simd::copy, simd::copy_nontemporal}) {
+    std::uint8_t byte = 7;
+    copy(&byte, nullptr, 0);
+    copy(nullptr, &byte, 0);
+    CHECK(byte == 7);
+  }
+}
