@@ -902,7 +902,7 @@ EXPERIMENTS = [
             ),
         ],
         remark="On CPUs, the operating system already runs one job while the other waits for the network. "
-        "Making the jobs take turns with `--interleave` is slower than starting both at once.",
+        "Making the jobs take turns with `--interleave` is no faster than starting both at once.",
     ),
     Experiment(
         "tensorsocket",

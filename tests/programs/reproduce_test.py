@@ -20,7 +20,7 @@ SLOWDOWN = 3  # of the published results, whose runs are found only with it
 AS_PUBLISHED = (REPRODUCE, "--slowdown", SLOWDOWN)
 # These are parts of the keys of published runs, which include the pace in milliseconds.
 EQUAL_RANKS = f"convergence.py --steps 300;4;none;{15 * SLOWDOWN}"
-SYNC_SWITCH = f"{20 * SLOWDOWN},{100 * SLOWDOWN};sync-switch;"
+SYNC_SWITCH = f",{100 * SLOWDOWN};sync-switch;"  # the last rank is the straggler
 
 
 @pytest.fixture
