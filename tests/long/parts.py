@@ -107,7 +107,10 @@ def sanitized_entries(preset, target, selection):
 
 # These parts are shell commands instead of tests of pytest.
 COMMANDS = {
-    "ci": """clone=$(mktemp -d); trap 'rm -rf "$clone"' EXIT; git clone -q . "$clone"; "$clone/.ci/run" """,
+    "ci": """
+        clone=$(mktemp -d); trap 'rm -rf "$clone"' EXIT
+        git clone -q . "$clone"
+        env -u TUTTI_BUILD "$clone/.ci/run" """,
     "asan": sanitized_entries("asan", "thread_tests", "-L '^threads$' -LE '^long$'"),
     "asan-rest": sanitized_entries("asan", "unit_tests", "-LE '^(threads|long)$'"),
     "tsan": sanitized_entries("tsan", "thread_tests", "-E 'synchronizer|random_runs'"),
