@@ -708,6 +708,8 @@ def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
         await_steps(range(3))
         measured.append((at_kill, max(pauses[each] for each in others)))
     last_step.value = max(steps) + 100
+    for step in range(min(steps), last_step.value):  # a busy machine needs over a minute for all of them
+        wait_until(lambda step=step: min(steps) > step)
     first, *others = processes.results()
     assert (
         len(others) == 5 and all(each["values"] == first["values"] for each in others) and first["loss"] < 0.1
