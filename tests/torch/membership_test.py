@@ -114,11 +114,19 @@ class Processes:
         self._all.append((process, reader))
         return process
 
-    def results(self, limit=3 * PATIENCE):
-        """Waits for all, and returns the results of those that were not killed."""
+    def results(self, progress=lambda: 0, limit=3 * PATIENCE):
+        """Waits for all, and returns the results of those that were not killed.
+
+        The limit begins anew whenever progress() rises, since a busy machine may need longer than that for
+        many steps. It must not be able to rise forever, even if a process fails.
+        """
         found = []
         for process, reader in self._all:
-            assert reader.poll(limit), f"process {process.pid} has not ended within {limit} s"
+            reached, deadline = progress(), time.monotonic() + limit
+            while not reader.poll(1):
+                if progress() > reached:
+                    reached, deadline = progress(), time.monotonic() + limit
+                assert time.monotonic() < deadline, f"process {process.pid} has made no progress in {limit} s"
             try:
                 result, error = reader.recv()
             except EOFError:
@@ -742,7 +750,7 @@ def test_kills_at_random_moments(processes, tmp_path, method, codec):
     alive.append(start())
     wait_until(lambda: alive[1][1].value)
     last_step.value = alive[1][2].value + 200
-    first, second = processes.results()
+    first, second = processes.results(lambda: min(step.value for _, _, step in alive))
     assert first == second and first["loss"] < 0.1
     if not codec:
         require_undisturbed(first["parameters"], plain_parameters(first["step"]), method)

@@ -232,7 +232,7 @@ def test_unequal_sites_lose_a_rank_and_return(processes, tmp_path, method, kinds
     assert has_died.wait(3 * PATIENCE)
     wait_for_sites(at_arrival)
     start_site(processes, tmp_path, 2, arrive)
-    first, *others = processes.results()
+    first, *others = processes.results(lambda: positions[1] if last_step.value < 2**62 else 0)
     assert (
         len(others) == 4
         and all(each["values"] == first["values"] and each["rate"] == first["rate"] for each in others)
@@ -708,9 +708,7 @@ def test_kills_of_any_rank_of_three_sites(processes, tmp_path):  # noqa: F811
         await_steps(range(3))
         measured.append((at_kill, max(pauses[each] for each in others)))
     last_step.value = max(steps) + 100
-    for step in range(min(steps), last_step.value):  # a busy machine needs over a minute for all of them
-        wait_until(lambda step=step: min(steps) > step)
-    first, *others = processes.results()
+    first, *others = processes.results(lambda: min(steps))
     assert (
         len(others) == 5 and all(each["values"] == first["values"] for each in others) and first["loss"] < 0.1
     )
