@@ -160,6 +160,9 @@ def test_from_a_fresh_clone_to_training(tmp_path):
 def test_the_kernels_are_built_with_the_nvcc_from_pypi(tmp_path):
     environment = create_environment(tmp_path / "venv", has_torch=True)
     without_nvcc = [folder for folder in environment["PATH"].split(":") if not Path(folder, "nvcc").exists()]
+    # The compilers may be in the same folder as nvcc.
+    compilers = {"CC": environment.get("CC") or "cc", "CXX": environment.get("CXX") or "c++"}
+    compilers = {name: shutil.which(command) or command for name, command in compilers.items()}
     status, output = run(
         tmp_path / "venv/bin/pip",
         "install",
@@ -168,8 +171,9 @@ def test_the_kernels_are_built_with_the_nvcc_from_pypi(tmp_path):
         "-C",
         "cmake.define.TUTTI_CUDA_ARCHITECTURES=80",
         ROOT,
-        env=environment | {"PATH": ":".join(without_nvcc), "CUDA_HOME": str(tmp_path)},
+        env=environment | compilers | {"PATH": ":".join(without_nvcc), "CUDA_HOME": str(tmp_path)},
     )
-    assert status == 0 and "nvidia-cuda-nvcc" in output and "CUDA yes (13." in output, output
+    version = sys.modules["torch"].version.cuda
+    assert status == 0 and "nvidia-cuda-nvcc" in output and f"CUDA yes ({version}." in output, output
     library = next(tmp_path.glob("venv/lib/python*/site-packages/tutti_torch/libtutti-torch.so"))
     assert b"ApplyFormula" in library.read_bytes()
