@@ -41,7 +41,7 @@ def run_in_group(script):
     variables = {
         "HOME": home,
         "XDG_CACHE_HOME": home / "cache",
-        "TUTTI_BUILD": Path("build").resolve(),  # the scripts follow their links, and would use ROOT/build
+        "TUTTI_BUILD": Path("build").resolve(),  # Python scripts follow their links to ROOT/build
         "TUTTI_TUNING_FILE": None,
         "PYTHON": CONFIG.torch_python,
         "PYTHONPATH": BUILD / "python",
