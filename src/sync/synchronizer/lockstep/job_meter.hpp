@@ -7,6 +7,7 @@
 #include <optional>
 #include <vector>
 
+#include "base/cores.hpp"
 #include "collectives/topology.hpp"
 #include "methods/policies/bandwidth_check.hpp"
 #include "methods/policies/plan.hpp"
